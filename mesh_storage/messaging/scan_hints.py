@@ -67,6 +67,8 @@ class LowWaterMarks:
 
     def __init__(self) -> None:
         self._known: dict[str | int, _Mark] = {}
+        self.has_met_hidden = False
+        """Whether a scan has found a delivery whose message may be hidden by row-level security."""
 
     def of(self, queue: str | int) -> datetime:
         """Return the due time at which the next scan of `queue` should start."""

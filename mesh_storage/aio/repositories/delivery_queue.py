@@ -278,6 +278,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         limit = validation.integer("limit", limit, 1, MAX_ROWS)
         if not receivers:
             return []
+        if scan_hints.low_water_marks(self._transaction.connection).has_met_hidden:
+            # Undo the claim of another tenant's delivery before any other transaction can see it.
+            self._transaction.require_transaction()
         if len(receivers) == 1 or await self._is_single_server():
             return await self._claim(receivers, limit, parameters)
         return await self._claim_one_by_one(receivers, limit, parameters)
@@ -332,7 +335,8 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                     await self._bury_exhausted(receivers, remaining, parameters["max_attempts"])
                 has_buried = True
             if undeliverable := [each for each in locked if each.outcome in ("expired", "gone")]:
-                is_blocked = await self._discard_claimed(undeliverable) < len(undeliverable)
+                counted = parameters["counted"], parameters["counted_again"]
+                is_blocked = await self._discard_claimed(undeliverable, counted) < len(undeliverable)
                 if (has_discarded or is_blocked) and not has_swept:
                     if await self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
                         break  # Limit the duration of this call by leaving the remaining cleanup to the next claim.
@@ -355,14 +359,27 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             rows = await self._add_messages(rows, lacking)
         return [claim_sql.read_claimed(row) for row in rows]
 
-    async def _discard_claimed(self, undeliverable: list[Claimed]) -> int:
-        """Remove the expired and orphaned deliveries that a scan found, and return the number removed."""
+    async def _discard_claimed(self, undeliverable: list[Claimed], counted: tuple[int, int] = (1, 1)) -> int:
+        """Remove the expired and orphaned deliveries that a scan found, and return the number removed.
+
+        If a delivery without a visible message must stay, its claim is undone. `counted` is as for `_claim_for`.
+        """
         expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
-        orphaned = {_identity(each): each.due_at for each in undeliverable if each.outcome == "gone"}
-        removed = await self._discard(discard_sql.DISCARD_ORPHANED, [*orphaned])
-        if len(removed) < len(orphaned):
-            await self._for_claims(discard_sql.RELEASE, [(*claim, due_at) for claim, due_at in orphaned.items()])
+        gone = [each for each in undeliverable if each.outcome == "gone"]
+        removed: list[Row] = []
+        if gone and await self._may_hide_messages():
+            scan_hints.low_water_marks(self._transaction.connection).has_met_hidden = True
+        else:
+            removed = await self._discard(discard_sql.DISCARD_ORPHANED, [*map(_identity, gone)])
+        if len(removed) < len(gone):
+            for has_lapsed, state in ((False, "queued"), (True, "leased")):
+                if claims := [(*_identity(each), each.due_at) for each in gone if each.has_lapsed == has_lapsed]:
+                    await self._for_claims(discard_sql.RELEASE, claims, state=state, counted=counted[has_lapsed])
         return len(removed) + await self._discard_expired(expired)
+
+    async def _may_hide_messages(self) -> bool:
+        """Query whether a missing message may belong to another tenant. The role can differ in each transaction."""
+        return bool(await self._fetch_value(discard_sql.MAY_HIDE_MESSAGES))
 
     async def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
         """Delete the expired and orphaned deliveries of `receivers` in bulk.
@@ -370,7 +387,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         The return value counts only the expired deliveries that were deleted. No index covers orphaned deliveries, so
         this method searches for them only if the last claim found at least one.
         """
-        if any(each.outcome == "gone" for each in met):
+        if any(each.outcome == "gone" for each in met) and not await self._may_hide_messages():
             several, receiver = await self._receiver_parameter(receivers)
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = await self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
@@ -473,15 +490,15 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         removed = await self._discard(discard_sql.DISCARD_EXPIRED, writable)
         return await self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
 
-    async def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
+    async def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         claims = sorted(claims)
         if await self._is_single_server():
-            return await self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims))
+            return await self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims) | parameters)
         rows: list[Row] = []
         for receiver, group in groupby(claims, itemgetter(0)):
             rows += await self._transaction.fetch_all(
-                forms[False], settle_sql.claim_arrays([*group]) | {"receiver": receiver}
+                forms[False], settle_sql.claim_arrays([*group]) | parameters | {"receiver": receiver}
             )
         return rows
 

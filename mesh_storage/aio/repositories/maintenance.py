@@ -28,7 +28,8 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         self._transaction.connection.is_distributed = distributed  # Cache this flag to save a query later.
         step = {"limit": retention_sql.STEP}
         abandoned = await self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
-        await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
+        if abandoned and not await self._may_hide_messages():
+            await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED, step))
         await self._forget_outcomes()
         messages = 0
@@ -70,5 +71,5 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         """Delete a batch of outcome rows whose messages no longer exist."""
         if ids := [row[0] for row in await self._transaction.fetch_all(outcomes.SOME)]:
             ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
-            if gone := sorted({*ids} - {*stored}):
+            if (gone := sorted({*ids} - {*stored})) and not await self._may_hide_messages():
                 await self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})

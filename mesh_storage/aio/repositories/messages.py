@@ -158,7 +158,9 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return 0
         stored: int = await self._fetch_value(store_sql.STORE_MANY, **store_sql.arrays(columns))
         if stored < len(columns["id"]):
-            await self._check_same(columns)
+            visible = await self._check_same(columns)
+            if len(visible) < len(columns["id"]) and await self._may_hide_messages():
+                raise self._transaction.fail(await self._explain_unreadable("one of the messages"))
         return stored
 
     @autocommits_if(has_no_key)
@@ -253,7 +255,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             queued += again
             if len(stored) == len(columns["id"]) and again == unqueued:
                 return queued
-        raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
+        raise await self._explain_unreadable("one of the messages")
 
     @autocommits
     async def enqueue(self, *, since: int | datetime, limit: int = 10_000) -> int:
@@ -427,7 +429,16 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
             mark_written(message, self._transaction.writes, generated)
             return
-        raise ConflictError(f"message {message.id!r} is being stored and deleted concurrently", retryable=True)
+        raise await self._explain_unreadable(f"message {message.id!r}")
+
+    async def _explain_unreadable(self, subject: str) -> ConflictError:
+        """Return the error for a message whose id is repeatedly taken by a row that cannot be read."""
+        if await self._may_hide_messages():
+            return ConflictError(
+                f"the id of {subject} is taken, probably by a message that row-level security hides from this role; "
+                "use ids that are unique across tenants"
+            )
+        return ConflictError(f"{subject} is being stored and deleted concurrently", retryable=True)
 
     async def _check_same(self, columns: dict[str, list[Any]]) -> list[Row]:
         """Return the rows that already exist, after checking that each is identical to the given message."""

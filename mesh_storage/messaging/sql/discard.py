@@ -1,7 +1,7 @@
 """SQL statements that remove undeliverable deliveries without waiting for any lock.
 
 A delivery is undeliverable if it has expired or is orphaned. A delivery is *orphaned* if another service has deleted
-its message.
+its message. A message that row-level security hides looks the same, so check `MAY_HIDE_MESSAGES` first.
 
 Other transactions lock an ordering group's row in `mesh_delivery_lanes` before they lock its deliveries. A claim
 already holds delivery locks when it finds an undeliverable delivery, so waiting for the ordering group's lock could
@@ -87,7 +87,8 @@ def _release(*, several: bool) -> str:
                 FOR UPDATE SKIP LOCKED
             ) AS locked
         )
-        UPDATE mesh_deliveries AS d SET state = 'queued', available_at = lease.at, reason = NULL, dead_at = NULL
+        UPDATE mesh_deliveries AS d SET state = :state, available_at = lease.at, reason = NULL, dead_at = NULL,
+            attempts = d.attempts - CASE WHEN d.state = 'dead' THEN 0 ELSE :counted END
         FROM lease WHERE {is_of_lease(several=several)} RETURNING d.message_id
     """
 
@@ -104,8 +105,10 @@ def _find_orphaned(*, several: bool) -> str:
 DISCARD_EXPIRED = _both_forms(_discard_expired)
 DISCARD_ORPHANED = _both_forms(_discard_orphaned)
 RELEASE = _both_forms(_release)
-"""Requeues orphaned deliveries that were claimed but could not be deleted. The next claim tries to delete them again.
-"""
+"""Undoes the claim of deliveries that have no visible message and were not deleted. `state` is their previous state,
+and `counted` is the number that the claim added to their attempts."""
+MAY_HIDE_MESSAGES = statement("SELECT row_security_active(CAST('mesh_messages' AS regclass))")
+"""Selects whether policies apply to the current role. As a separate statement, it runs on the Citus coordinator."""
 FIND_ORPHANED = _both_forms(_find_orphaned)
 """Finds orphaned deliveries of the given receivers. Only the first `limit` deliveries in the state `due` or `waiting`
 are examined."""

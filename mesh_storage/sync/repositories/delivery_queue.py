@@ -278,6 +278,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         limit = validation.integer("limit", limit, 1, MAX_ROWS)
         if not receivers:
             return []
+        if scan_hints.low_water_marks(self._transaction.connection).has_met_hidden:
+            # Undo the claim of another tenant's delivery before any other transaction can see it.
+            self._transaction.require_transaction()
         if len(receivers) == 1 or self._is_single_server():
             return self._claim(receivers, limit, parameters)
         return self._claim_one_by_one(receivers, limit, parameters)
@@ -330,7 +333,8 @@ class DeliveryQueue(KeyedRepository[Message]):
                     self._bury_exhausted(receivers, remaining, parameters["max_attempts"])
                 has_buried = True
             if undeliverable := [each for each in locked if each.outcome in ("expired", "gone")]:
-                is_blocked = self._discard_claimed(undeliverable) < len(undeliverable)
+                counted = parameters["counted"], parameters["counted_again"]
+                is_blocked = self._discard_claimed(undeliverable, counted) < len(undeliverable)
                 if (has_discarded or is_blocked) and not has_swept:
                     if self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
                         break  # Limit the duration of this call by leaving the remaining cleanup to the next claim.
@@ -353,14 +357,27 @@ class DeliveryQueue(KeyedRepository[Message]):
             rows = self._add_messages(rows, lacking)
         return [claim_sql.read_claimed(row) for row in rows]
 
-    def _discard_claimed(self, undeliverable: list[Claimed]) -> int:
-        """Remove the expired and orphaned deliveries that a scan found, and return the number removed."""
+    def _discard_claimed(self, undeliverable: list[Claimed], counted: tuple[int, int] = (1, 1)) -> int:
+        """Remove the expired and orphaned deliveries that a scan found, and return the number removed.
+
+        If a delivery without a visible message must stay, its claim is undone. `counted` is as for `_claim_for`.
+        """
         expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
-        orphaned = {_identity(each): each.due_at for each in undeliverable if each.outcome == "gone"}
-        removed = self._discard(discard_sql.DISCARD_ORPHANED, [*orphaned])
-        if len(removed) < len(orphaned):
-            self._for_claims(discard_sql.RELEASE, [(*claim, due_at) for claim, due_at in orphaned.items()])
+        gone = [each for each in undeliverable if each.outcome == "gone"]
+        removed: list[Row] = []
+        if gone and self._may_hide_messages():
+            scan_hints.low_water_marks(self._transaction.connection).has_met_hidden = True
+        else:
+            removed = self._discard(discard_sql.DISCARD_ORPHANED, [*map(_identity, gone)])
+        if len(removed) < len(gone):
+            for has_lapsed, state in ((False, "queued"), (True, "leased")):
+                if claims := [(*_identity(each), each.due_at) for each in gone if each.has_lapsed == has_lapsed]:
+                    self._for_claims(discard_sql.RELEASE, claims, state=state, counted=counted[has_lapsed])
         return len(removed) + self._discard_expired(expired)
+
+    def _may_hide_messages(self) -> bool:
+        """Query whether a missing message may belong to another tenant. The role can differ in each transaction."""
+        return bool(self._fetch_value(discard_sql.MAY_HIDE_MESSAGES))
 
     def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
         """Delete the expired and orphaned deliveries of `receivers` in bulk.
@@ -368,7 +385,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         The return value counts only the expired deliveries that were deleted. No index covers orphaned deliveries, so
         this method searches for them only if the last claim found at least one.
         """
-        if any(each.outcome == "gone" for each in met):
+        if any(each.outcome == "gone" for each in met) and not self._may_hide_messages():
             several, receiver = self._receiver_parameter(receivers)
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
@@ -471,15 +488,15 @@ class DeliveryQueue(KeyedRepository[Message]):
         removed = self._discard(discard_sql.DISCARD_EXPIRED, writable)
         return self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
 
-    def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
+    def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         claims = sorted(claims)
         if self._is_single_server():
-            return self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims))
+            return self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims) | parameters)
         rows: list[Row] = []
         for receiver, group in groupby(claims, itemgetter(0)):
             rows += self._transaction.fetch_all(
-                forms[False], settle_sql.claim_arrays([*group]) | {"receiver": receiver}
+                forms[False], settle_sql.claim_arrays([*group]) | parameters | {"receiver": receiver}
             )
         return rows
 

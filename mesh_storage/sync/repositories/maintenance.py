@@ -30,7 +30,8 @@ class Maintenance(DeliveryQueue):
         self._transaction.connection.is_distributed = distributed  # Cache this flag to save a query later.
         step = {"limit": retention_sql.STEP}
         abandoned = self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
-        self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
+        if abandoned and not self._may_hide_messages():
+            self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED, step))
         self._forget_outcomes()
         messages = 0
@@ -70,5 +71,5 @@ class Maintenance(DeliveryQueue):
         """Delete a batch of outcome rows whose messages no longer exist."""
         if ids := [row[0] for row in self._transaction.fetch_all(outcomes.SOME)]:
             ((now, stored),) = self._transaction.fetch_all(outcomes.STORED, {"id": ids})
-            if gone := sorted({*ids} - {*stored}):
+            if (gone := sorted({*ids} - {*stored})) and not self._may_hide_messages():
                 self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})

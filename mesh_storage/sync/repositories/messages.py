@@ -158,7 +158,9 @@ class MessageRepository(DeliveryQueue):
             return 0
         stored: int = self._fetch_value(store_sql.STORE_MANY, **store_sql.arrays(columns))
         if stored < len(columns["id"]):
-            self._check_same(columns)
+            visible = self._check_same(columns)
+            if len(visible) < len(columns["id"]) and self._may_hide_messages():
+                raise self._transaction.fail(self._explain_unreadable("one of the messages"))
         return stored
 
     @autocommits_if(has_no_key)
@@ -253,7 +255,7 @@ class MessageRepository(DeliveryQueue):
             queued += again
             if len(stored) == len(columns["id"]) and again == unqueued:
                 return queued
-        raise ConflictError("some of the messages are being stored and deleted concurrently", retryable=True)
+        raise self._explain_unreadable("one of the messages")
 
     @autocommits
     def enqueue(self, *, since: int | datetime, limit: int = 10_000) -> int:
@@ -427,7 +429,16 @@ class MessageRepository(DeliveryQueue):
             attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
             mark_written(message, self._transaction.writes, generated)
             return
-        raise ConflictError(f"message {message.id!r} is being stored and deleted concurrently", retryable=True)
+        raise self._explain_unreadable(f"message {message.id!r}")
+
+    def _explain_unreadable(self, subject: str) -> ConflictError:
+        """Return the error for a message whose id is repeatedly taken by a row that cannot be read."""
+        if self._may_hide_messages():
+            return ConflictError(
+                f"the id of {subject} is taken, probably by a message that row-level security hides from this role; "
+                "use ids that are unique across tenants"
+            )
+        return ConflictError(f"{subject} is being stored and deleted concurrently", retryable=True)
 
     def _check_same(self, columns: dict[str, list[Any]]) -> list[Row]:
         """Return the rows that already exist, after checking that each is identical to the given message."""
