@@ -296,6 +296,11 @@ def coordination(storage: MeshStorage) -> None:
         stop.set()
 
     storage.consume("gw-3", handle, concurrency=10, stop=stop)
+
+    def handle_batch(uow: UnitOfWork, deliveries: list[Delivery]) -> None:
+        uow.state.put_many({delivery.message.id: delivery.message.content for delivery in deliveries})
+
+    storage.consume_batches("gw-3", handle_batch, batch=100, stop=stop)
     with storage.lease("leader-of-routing", b"gw-2", ttl=10) as lease, storage.begin(lease=lease) as uow:
         uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # Commits only while the lease is held.
     with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:

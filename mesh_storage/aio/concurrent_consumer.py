@@ -1,4 +1,4 @@
-"""The loop that implements `consume(..., concurrency=)`, with one task or thread per delivery.
+"""The loop that implements `consume(..., concurrency=)`, with one task or thread per call of the handler.
 
 Two deliveries with the same receiver and key never run concurrently, because only the first one can be claimed.
 """
@@ -7,33 +7,27 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from contextlib import suppress
-from datetime import timedelta
+from math import ceil
 from typing import Any
 
 from mesh_storage.aio.concurrency import join_all, start, wait_for_event
-from mesh_storage.aio.consumer import CLAIMING, AsyncConsumer
+from mesh_storage.aio.consumer import AsyncConsumer
 from mesh_storage.aio.unit_of_work_context import AsyncLazyUnitOfWorkContext
 from mesh_storage.errors import ClosedError, MeshStorageError
-from mesh_storage.messaging.sql.claim import Claimed
-from mesh_storage.messaging.types import Delivery
+from mesh_storage.messaging.handler_call import HandlerCall
+from mesh_storage.tables.pagination import MAX_ROWS
 
-_SUSPECT_FROM = 3
-"""The attempt number from which a delivery with an expired lease is suspected of crashing its workers.
-
-A delivery with an expired lease is also suspected on its last attempt. Suspected deliveries are handled one at a time.
-"""
 _BUSY_THRESHOLD, _CLAIM_DELAY_S = 20, 0.01
-"""With 20 or more deliveries in flight, the worker waits 10 ms before it claims again.
+"""With 20 or more calls in flight, the worker waits 10 ms before it claims again.
 
 More handlers finish during that delay, and claiming several deliveries costs little more than claiming one.
 """
 
 
 class AsyncConcurrentConsumer(AsyncConsumer):
-    """A worker that handles several deliveries concurrently.
+    """A worker that handles several deliveries or batches concurrently.
 
-    If the worker dies, every in-flight delivery uses up one attempt, although only one of them may have caused the
+    If `consume` dies, every in-flight delivery uses up one attempt, although only one of them may have caused the
     crash. Deliveries whose leases expire repeatedly ("suspects") are therefore handled one at a time, so that they are
     not all dead-lettered.
     """
@@ -41,8 +35,9 @@ class AsyncConcurrentConsumer(AsyncConsumer):
     _handler_context = AsyncLazyUnitOfWorkContext
 
     async def _consume(self) -> None:
-        self._has_room, self._suspects = asyncio.Event(), deque[Delivery]()
-        self._suspect: Delivery | None = None
+        self._has_room, self._suspects = asyncio.Event(), deque[HandlerCall]()
+        self._suspect: HandlerCall | None = None
+        self._in_flight = set[HandlerCall]()
         self._running: list[Any] = []
         try:
             while not self._stopping:
@@ -60,48 +55,46 @@ class AsyncConcurrentConsumer(AsyncConsumer):
             self._running.remove(ended)
             # This re-raises any `BaseException` from a handler that is not an `Exception`, which stops the worker.
             ended.result()
+        concurrency, size = self._options.concurrency, self._options.call_size
+        free_slots = concurrency - len(self._in_flight) - ceil(len(self._suspects) / size)
         try:
-            if free_slots := self._options.concurrency - len(self._leased):
-                claimed = await self._in_own_transaction(
-                    CLAIMING, lambda queue: queue.claim_many(self._options, free_slots)
-                )
-                self._outage.over()
-                self._begin(claimed)
-            if not self._leased:
+            if free_slots > 0:
+                self._begin(await self._claim(min(free_slots * size, MAX_ROWS)))
+            if not self._in_flight and not self._suspects:
                 return await self._wait_for_work()
         except ClosedError:
             return self._end()
         except MeshStorageError as error:
             return await self._sleep(self._outage.pause(error))
-        if self._suspects and self._suspect not in self._leased:
+        if self._suspects and self._suspect not in self._in_flight and len(self._in_flight) < concurrency:
             self._suspect = self._suspects.popleft()
-            self._running.append(start(self, self._handle_concurrently, self._suspect, False))
-        if await wait_for_event(self._has_room, self._options.poll) and len(self._leased) >= _BUSY_THRESHOLD:
+            self._start(self._suspect)
+        if await wait_for_event(self._has_room, self._options.poll) and len(self._in_flight) >= _BUSY_THRESHOLD:
             await asyncio.sleep(_CLAIM_DELAY_S)
         return None
 
-    def _begin(self, claimed: list[Claimed]) -> None:
-        self._leased.update(each.delivery for each in claimed)
-        for delivery, _, _, has_lapsed in claimed:
-            if has_lapsed and delivery.attempts >= min(_SUSPECT_FROM, self._options.max_attempts):
-                self._suspects.append(delivery)
+    def _begin(self, calls: list[HandlerCall]) -> None:
+        for call in calls:
+            if call.is_suspect:
+                self._suspects.append(call)
             else:
-                self._running.append(start(self, self._handle_concurrently, delivery, not has_lapsed))
+                self._start(call)
 
-    async def _handle_concurrently(self, delivery: Delivery, is_counted: bool) -> None:  # noqa: FBT001
+    def _start(self, call: HandlerCall) -> None:
+        self._in_flight.add(call)
+        self._running.append(start(self, self._handle_concurrently, call))
+
+    async def _handle_concurrently(self, call: HandlerCall) -> None:
         try:
-            await self._handle_sequentially([delivery], is_counted=is_counted)
+            await self._handle_sequentially([call])
         finally:
+            self._in_flight.discard(call)
             self._has_room.set()
 
     async def _finish(self, *, is_interrupted: bool) -> None:
         """Release the deliveries that have not started, and wait for the running handlers."""
         try:
-            self._leased.difference_update(self._suspects)
-            # These deliveries are suspected of crashing workers. Let their leases expire now instead of requeuing them.
-            # The next worker then sees the expired leases, and also handles these deliveries one at a time.
-            with suppress(MeshStorageError):
-                if suspects := [*self._suspects]:
-                    await self._in_own_transaction(CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
+            if self._suspects:
+                await self._expire_leases([call.deliveries[0] for call in self._suspects])
         finally:
             await join_all(self._running, is_interrupted=is_interrupted)

@@ -1,4 +1,4 @@
-"""The loop that implements `consume`. Each claimed delivery is handled and acknowledged in one unit of work."""
+"""The loop that implements `consume` and `consume_batches`, with one unit of work per call of the handler."""
 
 from __future__ import annotations
 
@@ -7,19 +7,20 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import TypeVar
+from typing import Any, TypeVar
 from weakref import WeakMethod
 
 from mesh_storage.aio.callbacks import call_handler
 from mesh_storage.aio.concurrency import AsyncPeriodicTask, run_gracefully
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.waiter import AsyncWaiter, interruptible_sleep
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, SerializationError
-from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, log_lost, reason_of
-from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
+from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, log_lost, log_split, reason_of
+from mesh_storage.messaging.handler_call import CURRENT_CALL, HandlerCall, identify_lease, make_batches
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
@@ -39,7 +40,7 @@ _MAX_CONFLICTS = 10
 _HANDLING = TransactionOptions()
 # Claims are committed without waiting for the disk, so a server crash may undo a claim. The worker's lease token is
 # then invalid, so its acknowledgment fails and the delivery is claimed again.
-CLAIMING = TransactionOptions(durability="relaxed", autocommit=True)
+_CLAIMING = TransactionOptions(durability="relaxed", autocommit=True)
 _POLLING = TransactionOptions(read_only=True)
 
 
@@ -52,7 +53,7 @@ class AsyncConsumer:
         self,
         storage: object,
         pool: AsyncPool,
-        handle: Callable[[AsyncUnitOfWork, Delivery], Awaitable[object]],
+        handle: Callable[[AsyncUnitOfWork, Any], Awaitable[object]],
         options: ConsumeOptions,
     ) -> None:
         self._storage = storage  # This reference keeps the bundled server running.
@@ -86,19 +87,15 @@ class AsyncConsumer:
     async def _consume(self) -> None:
         while not self._stopping:
             try:
-                claimed = await self._claim()
-                self._outage.over()
-                if not claimed:
+                calls = await self._claim(self._options.batch)
+                if not calls:
                     await self._wait_for_work()
             except ClosedError:
                 return
             except MeshStorageError as error:
                 await self._sleep(self._outage.pause(error))
                 continue
-            self._leased.update(claimed)
-            # Claiming a batch does not increment the attempt count of the first delivery. A separate statement does
-            # that later. If that statement fails, this worker still holds the leases of the whole batch.
-            await self._handle_sequentially(claimed, is_counted=self._options.batch == 1)
+            await self._handle_sequentially(calls)
 
     async def _wait_for_work(self) -> None:
         """Wait until a delivery may be available to claim, and for at least one `poll` interval."""
@@ -116,72 +113,124 @@ class AsyncConsumer:
                 waiter.mark_valid(until)
             pause = waiter.next_delay
 
-    async def _claim(self) -> list[Delivery]:
+    async def _claim(self, limit: int) -> list[HandlerCall]:
         options = self._options
-        context = self._context(CLAIMING)
+        context = self._context(_CLAIMING)
         async with context as uow:
-            if options.batch > 1:
-                return await AsyncConsumerQueue(context.transaction).claim_batch(options)
-            return await uow.messages.claim(options.receivers, lease=options.lease, max_attempts=options.max_attempts)
+            if options.handles_batches or options.batch > 1 or options.concurrency > 1:
+                calls = await AsyncConsumerQueue(context.transaction).claim_calls(options, limit)
+            else:  # An ordinary claim counts the attempt, and telemetry records it as `messages.claim`.
+                claimed = await uow.messages.claim(
+                    options.receivers, lease=options.lease, max_attempts=options.max_attempts
+                )
+                calls = [HandlerCall([delivery], is_counted=True) for delivery in claimed]
+        self._outage.over()
+        for call in calls:
+            self._leased.update(call.deliveries)
+        return calls
 
-    async def _handle_sequentially(self, claimed: list[Delivery], *, is_counted: bool) -> None:
-        """Handle deliveries sequentially.
-
-        `is_counted` is True if the attempt count of the first delivery has already been incremented.
-        """
-        remaining, current = deque(claimed), None
+    async def _handle_sequentially(self, calls: list[HandlerCall]) -> None:
+        """Make the calls in order. A batch that fails is replaced by its parts."""
+        remaining, current = deque(calls), None
         try:
             while remaining and not self._stopping:
                 current = remaining.popleft()
-                is_counted = await self._handle_one(current, remaining[0] if remaining else None, is_counted=is_counted)
-                self._leased.discard(current)
+                if parts := await self._handle_one(current, remaining[0] if remaining else None):
+                    remaining.extendleft(reversed(parts))
+                else:
+                    self._leased.difference_update(current.deliveries)
                 current = None
         finally:
-            self._leased.difference_update(claimed)
+            unstarted = [delivery for call in remaining for delivery in call.deliveries]
+            self._leased.difference_update(unstarted)
+            if current is not None:
+                await self._release_interrupted(current)
             with suppress(MeshStorageError):  # If requeuing fails, the leases expire on their own.
-                # The handler was interrupted. The delivery is requeued, and the attempt counts toward `max_attempts`.
-                if current is not None:
-                    async with self._context(CLAIMING) as uow:
-                        await uow.messages.nack(current, delay=timedelta(0))
-            with suppress(MeshStorageError):
                 # For deliveries whose handler never started, the attempt does not count toward `max_attempts`.
-                if remaining:
-                    await self._in_own_transaction(CLAIMING, lambda queue: queue.release_unstarted(remaining))
+                if unstarted:
+                    await self._in_own_transaction(_CLAIMING, lambda queue: queue.release_unstarted(unstarted))
 
-    async def _handle_one(self, delivery: Delivery, following: Delivery | None, *, is_counted: bool) -> bool:
-        """Handle and acknowledge one delivery.
+    async def _release_interrupted(self, call: HandlerCall) -> None:
+        """Make the deliveries of an interrupted handler due again. An attempt that was counted stays counted."""
+        if self._options.handles_batches:
+            await self._expire_leases(call.deliveries)
+            return
+        self._leased.difference_update(call.deliveries)
+        with suppress(MeshStorageError):
+            async with self._context(_CLAIMING) as uow:
+                await uow.messages.nack(call.deliveries, delay=timedelta(0))
 
-        Returns True if the acknowledgment also incremented the attempt count of the next delivery, `following`.
-        """
+    async def _expire_leases(self, suspects: list[Delivery]) -> None:
+        """Let leases expire now instead of requeuing the deliveries, so that the next worker suspects them too."""
+        self._leased.difference_update(suspects)
+        with suppress(MeshStorageError):
+            await self._in_own_transaction(_CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
+
+    async def _handle_one(self, call: HandlerCall, following: HandlerCall | None) -> list[HandlerCall]:
+        """Call the handler and acknowledge its deliveries. If a batch fails, return the parts to handle instead."""
         conflicts: Retry | None = None
+        first = call.deliveries[0]
         while True:
-            context, started, is_next_counted = self._context(_HANDLING, self._handler_context), False, False
+            context, started = self._context(_HANDLING, self._handler_context), False
             try:
-                if not is_counted and not await self._in_own_transaction(
-                    CLAIMING, lambda queue: queue.attempt(delivery)
-                ):
-                    return False  # Another worker has claimed the delivery.
-                is_counted = True
+                if not call.is_counted and not call.is_batch:
+                    if not await self._in_own_transaction(_CLAIMING, lambda queue: queue.attempt(first)):
+                        return []  # Another worker has claimed the delivery.
+                    call.is_counted = True
                 async with context as uow:
-                    started, transaction = True, context.transaction
-                    # If the handler settles the delivery itself, the delivery is removed from `CURRENT_DELIVERY`.
-                    CURRENT_DELIVERY[transaction] = delivery
-                    check_done("handle", await call_handler(self._handle, uow, delivery))
-                    transaction.autocommit_next_statement()
-                    is_open = CURRENT_DELIVERY.pop(transaction, None) is not None
-                    if is_open and following is not None and not self._stopping:
-                        is_next_counted = await AsyncConsumerQueue(transaction).ack_and_attempt(delivery, following)
-                    elif is_open:
-                        await uow.messages.ack([delivery])
-            except Exception as error:  # noqa: BLE001 - `_fail` logs it
+                    started = True
+                    is_next_counted = await self._call_and_ack(uow, context.transaction, call, following)
+            except Exception as error:  # noqa: BLE001 - `_split` or `_fail` logs it
+                lost = started and context.transaction.is_lost
+                if len(call.deliveries) > 1:
+                    return await self._split(call.deliveries, error, lost=lost)
                 if isinstance(error, (ConflictError, SerializationError)):
                     conflicts = conflicts or Retry(self._handle, _MAX_CONFLICTS, None, None)
                     if await self._may_repeat(conflicts, error):
                         continue
-                await self._fail(delivery, error, lost=started and context.transaction.is_lost)
-                return False
+                await self._fail(first, error, lost=lost)
+                return []
             self._dependencies.over()
-            return is_next_counted
+            if following is not None:
+                following.is_counted = is_next_counted
+            return []
+
+    async def _call_and_ack(
+        self, uow: AsyncUnitOfWork, transaction: AsyncTransaction, call: HandlerCall, following: HandlerCall | None
+    ) -> bool:
+        """Call the handler, and acknowledge the deliveries that it has not settled.
+
+        Returns True if the acknowledgment also counted the attempt of the next call, `following`.
+        """
+        call.unsettled = {identify_lease(delivery): delivery for delivery in call.deliveries}
+        CURRENT_CALL[transaction] = call
+        # The handler gets a copy of the list, which it may sort or empty.
+        argument = [*call.deliveries] if self._options.handles_batches else call.deliveries[0]
+        check_done("handle", await call_handler(self._handle, uow, argument))
+        del CURRENT_CALL[transaction]
+        unsettled = [*call.unsettled.values()]
+        if len(unsettled) == 1:  # Several acknowledgments need a transaction, which is rolled back if a lease is lost.
+            transaction.autocommit_next_statement()
+            if following is not None and not following.is_batch and not self._stopping:
+                return await AsyncConsumerQueue(transaction).ack_and_attempt(unsettled[0], following.deliveries[0])
+        if unsettled:
+            await uow.messages.ack(unsettled)
+        return False
+
+    async def _split(self, deliveries: list[Delivery], error: Exception, *, lost: bool) -> list[HandlerCall]:
+        """Divide a failed batch in half, leaving out the deliveries whose leases were lost."""
+        log_split(self._options.title, error)
+        if lost:  # A message may have crashed the server process, and each half that contains it would do so again.
+            return [HandlerCall([delivery]) for delivery in deliveries]
+        not_held: set[Delivery] = set()
+        with suppress(MeshStorageError):  # The acknowledgment checks the leases again.
+            not_held = await self._in_own_transaction(_POLLING, lambda queue: queue.find_lost(deliveries))
+        self._leased.difference_update(not_held)
+        for delivery in not_held:
+            await self._log_lost(delivery, error)
+        return make_batches(
+            [delivery for delivery in deliveries if delivery not in not_held], (len(deliveries) + 1) // 2
+        )
 
     async def _may_repeat(self, conflicts: Retry, error: MeshStorageError) -> bool:
         """Back off after a conflict with another transaction, and return whether to call the handler again."""
@@ -249,7 +298,10 @@ class AsyncConsumer:
         async with context as uow:
             if requeue_delay is not None:
                 await AsyncConsumerQueue(context.transaction).requeue_uncounted(delivery, requeue_delay)
-            elif delivery.attempts >= self._options.max_attempts:
+                return
+            if self._options.handles_batches:  # The attempt is not counted yet if the delivery was part of a batch.
+                await AsyncConsumerQueue(context.transaction).attempt(delivery)
+            if delivery.attempts >= self._options.max_attempts:
                 await uow.messages.bury([delivery], reason)
             else:
                 await uow.messages.nack([delivery])

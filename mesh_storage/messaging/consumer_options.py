@@ -33,7 +33,7 @@ class Stop(Protocol):
 
 
 class ConsumeOptions:
-    """The validated arguments of `consume`."""
+    """The validated arguments of `consume` or `consume_batches`."""
 
     def __init__(
         self,
@@ -45,6 +45,7 @@ class ConsumeOptions:
         max_attempts: int,
         stop: Stop | None,
         concurrency: int,
+        handles_batches: bool = False,
     ) -> None:
         self.lease = check_duration("lease", lease, CENTURY_S, shortest=_MIN_LEASE_S)
         self.poll = check_seconds("poll", poll, _MAX_POLL_S)
@@ -52,6 +53,9 @@ class ConsumeOptions:
         if not self.receivers:
             raise InvalidInputError("receiver must contain at least one name", field="receiver")
         self.batch = validation.integer("batch", batch, 1, MAX_ROWS)
+        self.handles_batches = handles_batches
+        self.call_size = self.batch if handles_batches else 1
+        """The largest number of deliveries in one call of the handler."""
         self.concurrency = validation.integer("concurrency", concurrency, 1, MAX_ROWS)
         self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS)
         if stop is not None and not callable(getattr(stop, "is_set", None)):
@@ -105,6 +109,19 @@ def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:
         },
     )
     logger.debug("delivery failed", exc_info=error)
+
+
+def log_split(receiver: str, error: Exception) -> None:
+    """Log the failure of a batch. No warning follows if all of its parts succeed."""
+    logger.info(
+        "batch failed; its deliveries will be handled in smaller batches",
+        extra={
+            "event": "consume",
+            "receiver": receiver,
+            "error": type(error).__name__,
+            "raised_at": _raise_location(error),
+        },
+    )
 
 
 def log_lost(delivery: Delivery, *, is_open: bool) -> None:

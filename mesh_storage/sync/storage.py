@@ -540,6 +540,54 @@ class MeshStorage(StorageView):
         check_handler(handle)
         (ConcurrentConsumer if concurrency > 1 else Consumer)(self, self._pool, handle, options).run()
 
+    def consume_batches(
+        self,
+        receiver: str | Iterable[str],
+        handle: Callable[[UnitOfWork, list[Delivery]], object],
+        *,
+        batch: int = 100,
+        lease: Duration = LEASE,
+        poll: Duration = 0.25,
+        max_attempts: int = 10,
+        stop: Stop | None = None,
+        concurrency: int = 1,
+    ) -> None:
+        """Handle deliveries like `consume`, but with one call of `handle` and one commit for each batch.
+
+        If `handle` raises, the unit of work is rolled back, and `handle` is called with each half of the batch. Only a
+        delivery that fails on its own is retried or dead-lettered, and the others lose no attempt. If the process dies,
+        the next consumer handles the deliveries of the batch one at a time.
+
+        Args:
+            receiver: One receiver name, or up to 10,000 names.
+            handle: The function that is called with a unit of work and a non-empty list of deliveries. The deliveries
+                that it does not settle itself are acknowledged in the same transaction.
+            batch: The maximum size of a batch, at most 10,000. The consumer does not wait for a batch to fill.
+            lease: How long a delivery stays unavailable to other workers if this process dies, from 0.1 s to 100 years.
+            poll: The polling interval while no delivery is due, at most 60 s.
+            max_attempts: The maximum number of attempts per delivery, from 1 to 1,000,000.
+            stop: An `Event` that stops the consumer after the running calls of `handle`.
+            concurrency: The number of batches to handle concurrently, at most 10,000, each in its own task or thread.
+
+        Raises:
+            InvalidInputError: An argument is invalid, as for `consume`.
+            MeshStorageError: A claim failed with a non-transient error, such as a missing privilege.
+            ClosedError: The storage was already closed.
+        """
+        check_open(closed=self._pool.closed)
+        options = ConsumeOptions(
+            receiver,
+            batch=batch,
+            lease=lease,
+            poll=poll,
+            max_attempts=max_attempts,
+            stop=stop,
+            concurrency=concurrency,
+            handles_batches=True,
+        )
+        check_handler(handle)
+        (ConcurrentConsumer if concurrency > 1 else Consumer)(self, self._pool, handle, options).run()
+
     def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema. This takes at most 2 s.
 

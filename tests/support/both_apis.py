@@ -46,11 +46,17 @@ class Blocking:
         return self._wait(self._wrapped.run(in_thread, **given))
 
     def consume(self, receiver: str, handle: Callable[[UnitOfWork, Delivery], Any], **given: Any) -> None:
+        self._consume(self._wrapped.consume, receiver, handle, **given)
+
+    def consume_batches(self, receiver: str, handle: Callable[[UnitOfWork, list[Delivery]], Any], **given: Any) -> None:
+        self._consume(self._wrapped.consume_batches, receiver, handle, **given)
+
+    def _consume(self, consume: Any, receiver: str, handle: Callable[[UnitOfWork, Any], Any], **given: Any) -> None:
         """Consume with a sync handler, which runs in a worker thread."""
 
-        async def handle_in_thread(uow: Any, delivery: Delivery) -> None:
+        async def handle_in_thread(uow: Any, claimed: Any) -> None:
             try:
-                await asyncio.to_thread(handle, self._adapt(uow), delivery)
+                await asyncio.to_thread(handle, self._adapt(uow), claimed)
             except Exception as error:
                 # The consumer treats the first frame as the handler when it logs `raised_at`. Remove the frames of
                 # this adapter and of the thread pool; a bare `raise` does not add the current frame again.
@@ -60,7 +66,7 @@ class Blocking:
                 error.__traceback__ = frames
                 raise
 
-        self._wait(self._wrapped.consume(receiver, handle_in_thread, **given))
+        self._wait(consume(receiver, handle_in_thread, **given))
 
     def _adapt(self, value: Any) -> Any:
         if isinstance(value, (AsyncUnitOfWorkContext, AsyncLease, AsyncMirror)):

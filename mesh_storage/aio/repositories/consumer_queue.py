@@ -3,47 +3,65 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.consumer_options import ConsumeOptions
+from mesh_storage.messaging.handler_call import HandlerCall, identify_lease, make_batches
 from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
+from mesh_storage.messaging.sql import batches as batches_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.types.timestamps import MAX_TIME
 from mesh_storage.util import clock
 
+_SUSPECT_FROM = 3
+"""The attempt number from which `consume` suspects a delivery with an expired lease of crashing its workers.
+
+A delivery with an expired lease is also suspected on its last attempt.
+"""
+
 
 class AsyncConsumerQueue(AsyncDeliveryQueue):
-    """Operations on deliveries that are claimed in a batch and handled one by one.
+    """Operations on the deliveries that a consumer claims.
 
-    If the worker dies, only the delivery being handled uses up an attempt. A message that crashes its workers is
-    therefore dead-lettered without affecting the rest of its batch.
+    If the worker dies, only a delivery that has its own running handler uses up an attempt. A message that crashes its
+    workers is therefore dead-lettered without affecting the rest of its batch.
     """
 
-    async def claim_batch(self, options: ConsumeOptions) -> list[Delivery]:
-        """Claim deliveries without incrementing their stored attempt counts.
+    async def claim_calls(self, options: ConsumeOptions, limit: int) -> list[HandlerCall]:
+        """Claim up to `limit` deliveries, and divide them into calls of the handler.
 
-        On each returned delivery, `attempts` is the number of the upcoming attempt.
+        On each returned delivery, `attempts` is the number of the upcoming attempt. The claim stores that number only
+        if the delivery gets its own call, and that call is certain to start immediately.
         """
-        claimed = await self._claim_for(options.receivers, options.batch, options.lease, options.max_attempts, (0, 0))
-        return [replace(each.delivery, attempts=each.delivery.attempts + 1) for each in claimed]
+        # A delivery whose lease has expired is never counted here, because it may have to wait for other suspects.
+        counted = (1, 0) if options.concurrency > 1 and not options.handles_batches else (0, 0)
+        suspect_from = 1 if options.handles_batches else min(_SUSPECT_FROM, options.max_attempts)
+        together: list[Delivery] = []
+        alone: list[HandlerCall] = []
+        for claimed in await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, counted):
+            is_counted = bool(counted[claimed.has_lapsed])
+            delivery = claimed.delivery
+            if not is_counted:
+                # No other code has seen this object yet, and copying it would slow down every batch.
+                object.__setattr__(delivery, "attempts", delivery.attempts + 1)
+            if options.handles_batches and not claimed.has_lapsed:
+                together.append(delivery)
+            else:
+                is_suspect = claimed.has_lapsed and delivery.attempts >= suspect_from
+                alone.append(HandlerCall([delivery], is_counted=is_counted, is_suspect=is_suspect))
+        return make_batches(together, options.batch) + alone
 
-    async def claim_many(self, options: ConsumeOptions, limit: int) -> list[Claimed]:
-        """Claim deliveries and increment their attempt counts.
-
-        The stored count is not incremented for a delivery whose previous lease expired, because its handler may not
-        start immediately.
-        """
-        claimed = await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, (1, 0))
-        return [
-            each._replace(delivery=replace(each.delivery, attempts=each.delivery.attempts + each.has_lapsed))
-            for each in claimed
-        ]
+    async def find_lost(self, deliveries: Sequence[Delivery]) -> set[Delivery]:
+        """Return the deliveries whose leases are no longer held."""
+        lost: set[Delivery] = set()
+        for group in await self._group_for_statement(deliveries):
+            held = set(await self._on_leases(batches_sql.HELD, group))
+            lost.update(delivery for delivery in group if identify_lease(delivery) not in held)
+        return lost
 
     async def attempt(self, delivery: Delivery) -> bool:
         """Increment the attempt count of a delivery. Return False if its lease was lost."""

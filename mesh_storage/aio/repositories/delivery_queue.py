@@ -12,9 +12,10 @@ from typing import Any
 from mesh_storage.aio.repositories.base import AsyncKeyedRepository, AsyncPaginator
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.messaging import scan_hints
-from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
+from mesh_storage.messaging.handler_call import CURRENT_CALL, identify_lease
 from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
 from mesh_storage.messaging.sql import backlog as backlog_sql
+from mesh_storage.messaging.sql import batches as batches_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
@@ -160,6 +161,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         """
         extended: list[Delivery] = []
         for group in await self._group_for_statement(deliveries, receiver):
+            await self._count_batch_attempts(group)
             rows = await self._on_leases(settle_sql.EXTEND, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {row[:3]: row[3:] for row in rows}
@@ -535,18 +537,27 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         )
 
     async def _settle(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> None:
+        await self._count_batch_attempts(group)
         self._settled(await self._on_leases(forms, group, **parameters), group)
+
+    async def _count_batch_attempts(self, group: list[Delivery]) -> None:
+        """Store the attempt counts of those deliveries in `group` that a handler received in a batch."""
+        call = CURRENT_CALL.get(self._transaction)
+        if call is None or call.is_counted:
+            return
+        if own := [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]:
+            await self._on_leases(batches_sql.COUNT_ATTEMPTS, own, attempts=[delivery.attempts for delivery in own])
 
     def _settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise if any lease was lost.
 
-        Also record whether the delivery that the consumer is handling has been settled.
+        Also record which of the deliveries that the consumer is handling have been settled.
         """
         self._check_held(held, group)
-        current = CURRENT_DELIVERY.get(self._transaction)
-        if current is not None and settle_sql.lease(current) in map(settle_sql.lease, group):
-            del CURRENT_DELIVERY[self._transaction]
-            self._transaction.writes.before.append(partial(CURRENT_DELIVERY.__setitem__, self._transaction, current))
+        if (call := CURRENT_CALL.get(self._transaction)) is not None:
+            unsettled = call.unsettled
+            settled = {lease: unsettled.pop(lease) for lease in map(identify_lease, group) if lease in unsettled}
+            self._transaction.writes.before.append(partial(unsettled.update, settled))
 
     def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""
@@ -607,4 +618,4 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
 
 def _identity(claimed: Claimed) -> Row:
-    return claimed.delivery.receiver, claimed.delivery.message.id, claimed.delivery.token
+    return identify_lease(claimed.delivery)

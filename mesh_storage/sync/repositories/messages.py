@@ -16,7 +16,7 @@ from mesh_storage.errors import (
     MeshStorageError,
     NotFoundError,
 )
-from mesh_storage.messaging.current_delivery import CURRENT_DELIVERY
+from mesh_storage.messaging.handler_call import CURRENT_CALL
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import store as store_sql
@@ -280,7 +280,7 @@ class MessageRepository(DeliveryQueue):
             NotFoundError: No message has this id.
         """
         checked = [self._aggregate.check_key.one(key)]
-        self._ack_current_delivery(checked)
+        self._ack_current_deliveries(checked)
         # Try the deletion twice. If another transaction is queuing the message, the first DELETE cannot see the new
         # deliveries and skips the message. The second DELETE uses a new snapshot.
         if not self._delete(checked) and not self._delete(checked):
@@ -303,7 +303,7 @@ class MessageRepository(DeliveryQueue):
         checked = None
         if ids is not None:
             parameters["id"] = checked = self._aggregate.check_key.column(validation.many("ids", ids))
-        acknowledged = self._ack_current_delivery(checked, receiver) if validation.flag("held", held) else 0
+        acknowledged = self._ack_current_deliveries(checked, receiver) if validation.flag("held", held) else 0
         row = self._transaction.fetch_one(delete_sql.CANCEL[ids is not None, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
@@ -461,20 +461,23 @@ class MessageRepository(DeliveryQueue):
             )
         return same
 
-    def _ack_current_delivery(self, ids: list[str] | None, receiver: str | None = None) -> int:
-        """Acknowledge the delivery that the consumer is handling, if the caller is about to delete or cancel it.
+    def _ack_current_deliveries(self, ids: list[str] | None, receiver: str | None = None) -> int:
+        """Acknowledge the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
 
-        The acknowledgment verifies that the consumer still holds the lease.
+        The acknowledgment verifies that the consumer still holds the leases.
         """
-        current = CURRENT_DELIVERY.get(self._transaction)
-        if (
-            current is None
-            or (ids is not None and current.message.id not in ids)
-            or receiver not in (None, current.receiver)
-        ):
+        call = CURRENT_CALL.get(self._transaction)
+        if call is None:
             return 0
-        self.ack(current)
-        return 1
+        wanted = None if ids is None else set(ids)
+        current = [
+            delivery
+            for delivery in call.unsettled.values()
+            if (wanted is None or delivery.message.id in wanted) and receiver in (None, delivery.receiver)
+        ]
+        if current:
+            self.ack(current)
+        return len(current)
 
     def _delete_matching(self, *criteria: Any) -> int:
         """Delete the messages that match `criteria` in batches, fetching only their ids."""
