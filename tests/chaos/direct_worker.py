@@ -246,6 +246,7 @@ class Poller(Caller):
         self._number += 1
         token, messages = f"{self._name}-{self._number}", self._storage.messages
         poll = asyncio.create_task(messages.claim(token, lease=600, wait=30))
+        await asyncio.sleep(self._random.choice([0.0, 0.05]))  # Otherwise, the poll's first claim nearly always wins.
         async with self._told(token, 1):
             await messages.send(_message(token, token))
         await asyncio.wait([poll], timeout=self._random.uniform(0.0, self._random.choice([0.005, 0.1])))
