@@ -9,8 +9,8 @@ from mesh_storage.batching.operation import MAX_VALUE_SIZE, Batch, Binding, Oper
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.messaging import receipts
 from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql.batched import ACK_EACH, CLAIM_EACH
 from mesh_storage.messaging.sql.claim import read_delivery
+from mesh_storage.messaging.sql.combined_calls import ACK_EACH, CLAIM_EACH
 from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_lease, check_receiver
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.tables import validation
@@ -24,7 +24,8 @@ class _Claim(Operation):
     """An item is the receiver, the limit, the lease and `max_attempts`. A call's row is a tuple of delivery rows."""
 
     name = "messages.claim"
-    writes = is_sharded = is_urgent = drains_queue = True
+    writes = is_sharded = drains_queue = True
+    weight = 4
     waits_for_rows = False
 
     def batch(self, items: list[Row]) -> Batch | None:
@@ -67,7 +68,8 @@ class _Ack(Operation):
     """An item is a tuple of deliveries or receipts, the expected receiver and the result."""
 
     name = "messages.ack"
-    writes = is_sharded = is_urgent = drains_queue = True
+    writes = is_sharded = drains_queue = True
+    weight = 4
 
     def batch(self, items: list[Row]) -> Batch | None:
         leases: dict[Row, Row] = {}

@@ -30,7 +30,8 @@ class _Upsert(Operation):
 
     def __init__(self, name: str, entries: KeyValueStatements[Any], statement: Statement) -> None:
         self.name = name
-        self.is_sharded = self.is_urgent = entries is NODE_STATES
+        self.is_sharded = entries is NODE_STATES
+        self.weight = 16 if entries is NODE_STATES else 1  # A late heartbeat would make its node look lost.
         self._entries, self._statement = entries, statement
 
     def batch(self, items: list[Item]) -> Batch | None:

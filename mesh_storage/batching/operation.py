@@ -40,8 +40,9 @@ class Operation(Protocol):
     """Whether a distributed database executes a single call on one shard."""
     waits_for_rows: bool = True
     """Whether a write may wait for a row lock."""
-    is_urgent: bool = False
-    """Whether the operation takes precedence in a saturated process."""
+    weight: int = 1
+    """A factor for the maximum batch size. A saturated process sends about equally many batches of each operation, so
+    the weight determines the operation's share."""
     drains_queue: bool = False
     """Whether the calls finish work that has been accepted already, so that rejecting them would add to an overload."""
 

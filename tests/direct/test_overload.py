@@ -1,6 +1,7 @@
 """Direct calls under overload, on hot keys, on stalled connections and during outages."""
 
 import asyncio
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -121,14 +122,15 @@ def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url,
     with (
         relayed(mesh_storage_url, tmp_path) as relay,
         open_storage(relay.url) as storage,
-        ThreadPoolExecutor(2) as threads,
+        ThreadPoolExecutor(3) as threads,
     ):
         relay.stop()
         patient = storage.with_options(within=60)
         calls = [threads.submit(patient.state.put, "k", b""), threads.submit(patient.nodes.count)]
+        poll = threads.submit(patient.messages.claim, "b", wait=0.05)
         assert eventually(lambda: sum(record["attempt"] == 5 for record in logged(caplog, "retry")) == 2)
         relay.start()
-        assert (calls[0].result().key, calls[1].result()) == ("k", 0)
+        assert (calls[0].result().key, calls[1].result(), poll.result()) == ("k", 0, [])
 
 
 @without_pooler
@@ -150,3 +152,24 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
     records = logged(caplog, "slow_unit_of_work")
     assert [record["number"] for record in records] == [1, 1, 1, 1, 1, 5, 90]
     assert "state.count" in records[-1]["message"]
+
+
+@pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
+@pytest.mark.parametrize(("own", "expected"), [(10, 50), (11, 11)], ids=["default", "set by the application"])
+def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
+    async def body(storage):
+        polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(10_001)]
+        assert await asyncio.to_thread(eventually, lambda: waiting_calls(storage) == len(polls))
+        await storage.messages.send(message(2, "0"))
+        await polls[0]
+        assert gc.get_threshold()[2] == expected
+        for poll in polls:
+            poll.cancel()
+
+    usual = gc.get_threshold()
+    gc.set_threshold(*usual[:2], own)
+    try:
+        run(mesh_storage_url, body)
+        assert gc.get_threshold()[2] == own
+    finally:
+        gc.set_threshold(*usual)

@@ -23,7 +23,7 @@ from mesh_storage.messaging.due_cursor import MAX_NAMES, POLL, DueCursor
 from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER, DUE_OF_ALL_RECEIVERS
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.tables.pagination import MAX_ROWS
-from mesh_storage.util import clock
+from mesh_storage.util import clock, gc_pacing
 from mesh_storage.util.fork_safety import renew_after_fork
 
 logger = logging.getLogger("mesh_storage")
@@ -136,6 +136,7 @@ class AsyncDeliveryPoller:
                     if not self._all:
                         self._task = None
                         return
+                gc_pacing.note_waiting(task, len(self._all))
                 if not self._pool.listeners.allow_sharing():
                     return  # `_end` wakes the callers, which then poll for themselves.
                 try:
@@ -205,6 +206,7 @@ class AsyncDeliveryPoller:
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
+        gc_pacing.note_waiting(task, 0)
         with self._lock:
             if self._task is task:
                 self._task = None

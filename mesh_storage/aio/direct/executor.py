@@ -57,7 +57,7 @@ class AsyncCallExecutor:
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
         self._options = base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
-        self._within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
+        self.within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
         if options.lease is not None and not hasattr(options.lease, "fence"):
             raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
         self._by_mode = {
@@ -78,7 +78,7 @@ class AsyncCallExecutor:
         call: Any = work
         batcher = self.batcher if mode is None and caller is not None else None
         options = self._options
-        retry = None if self._within is None else Retry(None, _ATTEMPTS, self._within, options.timeout)
+        retry = None if self.within is None else Retry(None, _ATTEMPTS, self.within, options.timeout)
         try:
             in_flight.add(caller)
             if in_flight.is_closing:
@@ -106,9 +106,9 @@ class AsyncCallExecutor:
                 batcher.leave(call, failure)
 
     def _may_retry(self, call: Any, error: MeshStorageError) -> bool:
-        if isinstance(call, AsyncCall) and (call.is_long_poll or (call.shared_failure and self._within is None)):
+        if isinstance(call, AsyncCall) and (call.is_long_poll or (call.shared_failure and self.within is None)):
             return False
-        if self._within is None or self.shared.in_flight.is_closing:
+        if self.within is None or self.shared.in_flight.is_closing:
             return error.retryable and error.committed == "no"
         if error.committed == "locally" or not (error.retryable or isinstance(error, StorageTimeoutError)):
             return False

@@ -21,6 +21,8 @@ from mesh_storage.util.clock import now
 
 _SHORT_WAIT_S = 1.0
 """A shorter wait always begins with a claim, because the wait might end before the next poll."""
+_OUTAGE_WAIT_S = 2.0
+"""With `within`, a wait that ends during an outage is extended in steps of this length."""
 _OWN_POLL_S = 0.25
 """The polling interval of a call that may not use the shared query."""
 _POLLING = TransactionOptions(read_only=True)
@@ -39,6 +41,7 @@ async def long_poll(
     receivers = tuple(check_receivers("receiver", args[0]))
     limit = check_claim(*args[1:])[0]
     until = now() + seconds
+    retry_until = until + (executor.within or 0.0)
     shared.pool.check_caller()
     # Clients usually poll again as soon as a wait ends. Such a call only continues to wait.
     may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(receivers)
@@ -55,7 +58,7 @@ async def long_poll(
             is_own_timeout = isinstance(error, StorageTimeoutError) and executor.options.timeout is not None
             failure = None if is_own_timeout else copy_error(error)
         if not shared.pool.listeners.allow_sharing():
-            if may_be_due := await _wait_alone(shared, receivers, until, failure):
+            if may_be_due := await _wait_alone(shared, receivers, until, retry_until, failure):
                 continue
             return []
         polled_at = poller.succeeded_at
@@ -69,19 +72,25 @@ async def long_poll(
         may_be_due = waiter.is_woken and (failure is None or now() < until)
         failure = poller.failure or (failure if poller.succeeded_at == polled_at or waiter.is_woken else None)
         if failure is not None and not (may_be_due and is_transient(failure)):
-            raise copy_error(failure)
-        if not may_be_due:
+            if not is_transient(failure) or now() >= retry_until:
+                raise copy_error(failure)
+            until = min(now() + _OUTAGE_WAIT_S, retry_until)
+        elif not may_be_due:
             poller.note_idle(receivers)
             return []
 
 
 async def _wait_alone(
-    shared: AsyncSharedState, receivers: tuple[str, ...], until: float, failure: MeshStorageError | None
+    shared: AsyncSharedState,
+    receivers: tuple[str, ...],
+    until: float,
+    retry_until: float,
+    failure: MeshStorageError | None,
 ) -> bool:
     """Poll in the caller's context. Return True when a delivery may be due, or False at the time `until`."""
     waiter = AsyncWaiter(shared.pool, _OWN_POLL_S)
     pause = _OWN_POLL_S
-    while (remaining := until - now()) > 0:
+    while (remaining := (until if failure is None else retry_until) - now()) > 0:
         await asyncio.sleep(min(pause, remaining))
         check_open(closed=shared.in_flight.is_closing)
         try:

@@ -27,8 +27,6 @@ from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.util.clock import now
 
 MAX_BATCH_SIZE = 128
-_MAX_URGENT_BATCH_SIZE = 512
-"""In a saturated process, each queue sends about equally many batches, so larger batches get a larger share."""
 _TICK_S = 0.05
 _STALL_S = 0.5
 """After this time, a running batch no longer keeps later calls from using another connection."""
@@ -61,7 +59,7 @@ class BatchQueue:
         self._lock = lock
         self._keys = keys
         self._in_flight = in_flight
-        self._max_size = _MAX_URGENT_BATCH_SIZE if operation.is_urgent else MAX_BATCH_SIZE
+        self._max_size = MAX_BATCH_SIZE * operation.weight
         self._usual_senders = self._max_senders = 2 if operation.writes else 1
         """With two batches in flight, the client prepares one batch while the server commits the other. Reads have no
         commit to wait for, and gain more from larger batches."""
@@ -111,6 +109,8 @@ class BatchQueue:
             while self._continues(sender):
                 self._start_watchdog()
                 sender.send(partial(self._take, sender))
+                if len(self._waiting) < self._max_size:
+                    pass
 
     def _take(self, sender: BatchSender) -> list[Call]:
         with self._lock:

@@ -25,7 +25,7 @@ from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.base import is_single_server
 from mesh_storage.tables.pagination import MAX_ROWS
-from mesh_storage.util import clock
+from mesh_storage.util import clock, gc_pacing
 from mesh_storage.util.fork_safety import renew_after_fork
 
 logger = logging.getLogger("mesh_storage")
@@ -138,6 +138,7 @@ class DeliveryPoller:
                     if not self._all:
                         self._task = None
                         return
+                gc_pacing.note_waiting(task, len(self._all))
                 if not self._pool.listeners.allow_sharing():
                     return  # `_end` wakes the callers, which then poll for themselves.
                 try:
@@ -206,6 +207,7 @@ class DeliveryPoller:
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
+        gc_pacing.note_waiting(task, 0)
         with self._lock:
             if self._task is task:
                 self._task = None
