@@ -12,6 +12,7 @@ from mesh_storage import JSON, Mesh, Message, Node, Route
 from mesh_storage.aio import AsyncMeshStorage, AsyncMirror
 from service import arrivals
 from service.background import PREFIX
+from service.long_poll import claim_while_connected
 from service.overview import overview
 from service.routing import DOWN, LONGEST_LATENCY_MS, UP, follow, table_key
 
@@ -113,9 +114,11 @@ async def send_command(node_id: NodeId, command_id: str, text: Annotated[str, Bo
 
 
 @router.post("/nodes/{node_id}/commands/claim")
-async def claim_commands(node_id: NodeId, storage: Storage, wait: Annotated[int, Query(le=30)] = 30) -> dict[str, str]:
+async def claim_commands(
+    node_id: NodeId, request: Request, storage: Storage, wait: Annotated[int, Query(le=30)] = 30
+) -> dict[str, str]:
     """Wait up to `wait` seconds for a command, and return it by receipt. It is delivered again unless acknowledged."""
-    deliveries = await storage.messages.claim(node_id, wait=wait)
+    deliveries = await claim_while_connected(request, storage, node_id, wait)
     return {delivery.receipt: delivery.message.content.decode(errors="replace") for delivery in deliveries}
 
 
