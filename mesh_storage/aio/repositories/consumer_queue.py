@@ -121,7 +121,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         """
         if not await self._is_single_server():
             return True, None
-        marks, queue = scan_hints.low_water_marks(self._transaction.connection), queue_of(receivers)
+        marks, queue = self._get_marks(), queue_of(receivers)
         floor, started = marks.of(queue), clock.now()
         ((now, due_at),) = await self._transaction.fetch_all(
             claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor}

@@ -313,7 +313,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         queue, several = queue_of(receivers), len(receivers) > 1
         statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
         parameters["receiver"] = receivers if several else receivers[0]
-        marks, remaining = scan_hints.low_water_marks(self._transaction.connection), limit
+        marks, remaining = self._get_marks(), limit
         has_discarded = has_buried = has_swept = False
         # A lease may expire while this loop runs, and the loop may then claim the same delivery again. The dict keeps
         # only one claim per delivery.
@@ -348,6 +348,12 @@ class DeliveryQueue(KeyedRepository[Message]):
         # Sort by due time, because a later scan may have found deliveries that became due before those of the first
         # scan.
         return sorted(claimed.values(), key=attrgetter("due_at"))
+
+    def _get_marks(self) -> scan_hints.LowWaterMarks:
+        """Return the connection's low-water marks, or new ones if another tenant may have moved them."""
+        if self._transaction.pool.listeners.allow_sharing():
+            return scan_hints.low_water_marks(self._transaction.connection)
+        return scan_hints.LowWaterMarks()
 
     def _scan(self, statement: Statement, parameters: dict[str, Any]) -> list[Claimed]:
         """Run a claim statement, then fetch any messages that are missing from its result.
