@@ -62,6 +62,12 @@ class AsyncBatcher:
         self._fallbacks = AsyncFairSemaphore(max(1, self._pool.size // 3))
         """Limits the claims and acknowledgments that their batch has handed back, as after a broadcast."""
 
+    def is_needed(self, call: AsyncCall) -> bool:
+        """Return False for a call that is alone and has no order to keep, which saves a single caller's CPU time."""
+        if self._in_flight.callers or call.key is not None or call.is_long_poll or not self._max_bypassing:
+            return True
+        return self._pool.observer is not None or not self._pool.listeners.allow_sharing()
+
     async def attempt(self, call: AsyncCall, options: TransactionOptions, separately: Separately) -> Any:
         """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt."""
         self._pool.check_caller()

@@ -25,8 +25,8 @@ class AsyncInFlight:
 
     def after_fork(self) -> None:
         """Forget the calls of the parent process."""
-        self._running: set[object] = set()
-        self.add, self.remove = self._running.add, self._running.discard
+        self.callers: set[object] = set()
+        self.add, self.remove = self.callers.add, self.callers.discard
 
     def new_caller(self) -> object:
         """Return the value to pass to `add` and `remove`, which is None if this thread is already in a call.
@@ -35,7 +35,7 @@ class AsyncInFlight:
         anything that the outer call holds.
         """
         caller = current_caller()
-        return None if caller in self._running else caller
+        return None if caller in self.callers else caller
 
     @contextmanager
     def running(self) -> Generator[None]:
@@ -50,5 +50,5 @@ class AsyncInFlight:
     async def close(self) -> None:
         """Reject new calls, and wait for the running calls."""
         self.is_closing, end = True, clock.now() + _MAX_WAIT_S
-        while self._running and self.new_caller() is not None and clock.now() < end:  # noqa: ASYNC110
+        while self.callers and self.new_caller() is not None and clock.now() < end:  # noqa: ASYNC110
             await asyncio.sleep(_CHECK_INTERVAL_S)

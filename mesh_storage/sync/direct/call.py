@@ -121,7 +121,7 @@ class Call(Signal):
     @property
     def mode(self) -> CallMode:
         """The kind of transaction that the call needs if it runs separately."""
-        return self.repository.mode(self.method, self.args, self.kwargs)
+        return self.repository.mode(self.method, self.args, self.kwargs) if self.operation.writes else CallMode.READ
 
     def __call__(self, uow: UnitOfWork) -> Any:
         """Call the repository method in a unit of work."""

@@ -66,7 +66,6 @@ class CallExecutor:
             CallMode.AUTOCOMMIT: base._replace(autocommit=options.lease is None),  # A lease is checked by the COMMIT.
             CallMode.TRANSACTION: base,
         }
-        self._reading = self._by_mode[CallMode.READ]
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
     def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
@@ -77,7 +76,8 @@ class CallExecutor:
         in_flight = self.shared.in_flight
         caller, failure = in_flight.new_caller(), None
         call: Any = work
-        batcher = self.batcher if mode is None and caller is not None else None
+        batcher = self.batcher
+        batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
         options = self._options
         retry = None if self.within is None else Retry(None, _ATTEMPTS, self.within, options.timeout)
         try:
@@ -138,7 +138,7 @@ class CallExecutor:
     def _separately(self, call: Call, lock_timeout_ms: int | None) -> Any:
         """Run a batchable call without a batch, in the time that remains of its timeout."""
         pool = self.shared.pool
-        options = self._by_mode[call.mode] if call.operation.writes else self._reading
+        options = self._by_mode[call.mode]
         if call.deadline is not None:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
         context = UnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
@@ -162,7 +162,7 @@ class CallExecutor:
         options, transaction_options = self.options, self._by_mode[mode]
         if retry is not None:
             transaction_options = transaction_options._replace(timeout=retry.timeout())
-        if mode is not CallMode.READ:
+        if not transaction_options.read_only:
             if options.replica:
                 raise InvalidInputError(
                     "a view with replica=True cannot write; call this method on the storage", field="replica"

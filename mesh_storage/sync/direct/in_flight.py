@@ -27,8 +27,8 @@ class InFlight:
 
     def after_fork(self) -> None:
         """Forget the calls of the parent process."""
-        self._running: set[object] = set()
-        self.add, self.remove = self._running.add, self._running.discard
+        self.callers: set[object] = set()
+        self.add, self.remove = self.callers.add, self.callers.discard
 
     def new_caller(self) -> object:
         """Return the value to pass to `add` and `remove`, which is None if this thread is already in a call.
@@ -37,7 +37,7 @@ class InFlight:
         anything that the outer call holds.
         """
         caller = current_caller()
-        return None if caller in self._running else caller
+        return None if caller in self.callers else caller
 
     @contextmanager
     def running(self) -> Generator[None]:
@@ -52,5 +52,5 @@ class InFlight:
     def close(self) -> None:
         """Reject new calls, and wait for the running calls."""
         self.is_closing, end = True, clock.now() + _MAX_WAIT_S
-        while self._running and self.new_caller() is not None and clock.now() < end:
+        while self.callers and self.new_caller() is not None and clock.now() < end:
             time.sleep(_CHECK_INTERVAL_S)
