@@ -55,6 +55,7 @@ USED = {
     "psycopg.waiting:READY_R": "socket_wait.py: keeps a socket registered with the event loop between waits",
     "psycopg.waiting:READY_W": "socket_wait.py: keeps a socket registered with the event loop between waits",
     "psycopg.waiting:wait": "socket_wait.py: a timeout for each wait on the server",
+    "psycopg.waiting:wait_poll": "socket_wait.py: cooperates with gevent if it patches after the import",
     "psycopg.waiting:wait_async": "socket_wait.py: a timeout for each wait on the server",
     "sqlalchemy:Engine._has_events": "connection.py: checks for listeners without a function call",
     "sqlalchemy:Engine.dispatch": "events/listeners.py: finds the listeners of repository statements",

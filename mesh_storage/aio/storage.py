@@ -501,7 +501,7 @@ class AsyncMeshStorage(AsyncStorageView):
         If `handle` raises, the unit of work is rolled back, the failure is logged, and the delivery is retried. A
         conflict with another transaction is retried after a short delay, and other errors with the backoff of
         `messages.nack`. After `max_attempts` attempts, the delivery is dead-lettered with the error as its reason.
-        Outages of the database or of a handler's other dependencies are retried without counting toward `max_attempts`.
+        A retryable `MeshStorageError`, such as `UnavailableError`, is retried without counting toward `max_attempts`.
 
         Leases are extended in the background while `handle` runs, without waiting for a pooled connection. Several
         threads, tasks, processes or machines may consume from the same receiver.

@@ -141,10 +141,10 @@ def check_claim(limit: object, lease: object, max_attempts: object) -> tuple[int
     )
 
 
-def bind_claim(
-    receiver: object, limit: object, lease: object, max_attempts: object
-) -> tuple[Operation, None, Row | None]:
+def bind_claim(receiver: Any, limit: object, lease: object, max_attempts: object) -> tuple[Operation, None, Row | None]:
     """Bind a call of `messages.claim`. A claim for several receivers runs separately."""
+    if receiver.__class__ in (list, tuple) and len(receiver) == 1:
+        (receiver,) = receiver
     is_batchable = isinstance(receiver, str) and isinstance(limit, int) and limit <= _MAX_DELIVERIES
     return _CLAIM, None, (receiver, limit, lease, max_attempts) if is_batchable else None
 

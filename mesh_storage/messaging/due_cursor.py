@@ -66,7 +66,7 @@ class DueCursor:
             self.has_gap = True  # The server has been replaced, or its clock has been set back.
             self._open.clear()
             previous = None
-        _, xmax, listed = snapshot.split(":")
+        _, xmax, listed = str(snapshot).split(":")
         open_ids = [*map(int, filter(None, listed.split(","))), *range(int(xmax), int(xmax) + min(unlisted, MAX_NAMES))]
         still_open = {xid: self._open.pop(xid, previous) for xid in open_ids}
         starts_of_ended = self._open.values()

@@ -19,13 +19,14 @@ from mesh_storage.postgres.connect.multihost import in_thread
 _CANCEL_TIMEOUT_MS = 5000
 
 
-def abort_in_background(pgconn: PGconn) -> None:
-    """Send a cancel request, and shut the socket down after the grace period.
+def abort_in_background(pgconn: PGconn, *, disconnect: bool) -> None:
+    """Send a cancel request, and optionally shut the socket down after the grace period.
 
     The threads use copies of the cancel key and the socket, because the owner may close the connection at any time.
     """
     cancel = partial(_cancel, pgconn.cancel_conn()) if capabilities.has_cancel_safe() else pgconn.get_cancel().cancel
-    in_thread(partial(_shut_down_later, socket.socket(fileno=os.dup(pgconn.socket))), "mesh_storage cancel")
+    if disconnect:
+        in_thread(partial(_shut_down_later, socket.socket(fileno=os.dup(pgconn.socket))), "mesh_storage cancel")
     in_thread(cancel, "mesh_storage cancel")
 
 

@@ -134,15 +134,34 @@ def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url,
 
 
 @without_pooler
-@pytest.mark.parametrize("fault", ["pg_terminate_backend(pg_backend_pid())", "pg_sleep(60)"])
-def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_storage, mesh_storage_url, raw, fault):
-    body = f"IF nextval('calls') <> 2 THEN PERFORM {fault}; END IF; RETURN NEW;"
+def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_storage, mesh_storage_url, raw):
+    body = "IF nextval('calls') <> 2 THEN PERFORM pg_terminate_backend(pg_backend_pid()); END IF; RETURN NEW;"
     with trigger(raw, body, ON_PUT), open_storage(mesh_storage_url) as storage:
-        state = storage.with_options(within=60, timeout=1).state
+        state = storage.with_options(within=60).state
         assert state.put("a", b"").key == "a"
-        with pytest.raises((UnavailableError, StorageTimeoutError)) as raised:
+        with pytest.raises(UnavailableError) as raised:
             state.put("b", b"", if_version=0)
         assert (raised.value.committed, raw.execute("SELECT last_value FROM calls").fetchone()) == ("unknown", (3,))
+
+
+def test_within_retries_a_write_that_timed_out_in_its_batch(open_storage, mesh_storage_url, raw):
+    body = "IF nextval('calls') = 1 THEN PERFORM pg_sleep(60); END IF; RETURN NEW;"
+    with trigger(raw, body, ON_PUT), open_storage(mesh_storage_url) as storage:
+        assert storage.with_options(within=30, timeout=1).state.put("a", b"").key == "a"
+
+
+def test_cancelled_write_that_the_network_delays_keeps_its_key(mesh_storage_url, tmp_path):
+    async def body(storage):
+        await storage.state.put("k", b"")
+        relay.cut()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(storage.state.put("k", b"old"), 0.2)
+        with pytest.raises(StorageTimeoutError, match="earlier writes"):
+            await storage.with_options(timeout=1).state.put("k", b"new")
+        relay.mend()
+
+    with relayed(mesh_storage_url, tmp_path) as relay:
+        run(relay.url, body)
 
 
 def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
@@ -158,10 +177,11 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 @pytest.mark.parametrize(("own", "expected"), [(10, 50), (11, 11)], ids=["default", "set by the application"])
 def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
     async def body(storage):
-        polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(10_001)]
+        polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(10_002)]
         assert await asyncio.to_thread(eventually, lambda: waiting_calls(storage) == len(polls))
-        await storage.messages.send(message(2, "0"))
-        await polls[0]
+        for number in range(2):  # The poll that finds the first message may have begun before all calls waited.
+            await storage.messages.send(message(number, str(number)))
+            await polls[number]
         assert gc.get_threshold()[2] == expected
         for poll in polls:
             poll.cancel()

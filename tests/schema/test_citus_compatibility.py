@@ -22,6 +22,7 @@ from sqlalchemy import text
 from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention_sql, schema
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql import claim as claim_sql
+from mesh_storage.messaging.sql import combined_calls
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
@@ -62,6 +63,7 @@ ONE_SERVER = (
     *(claim_sql.CLAIM_OF_SEVERAL, settle_sql.ACK_ANY[True], settle_sql.EXTEND_UNLOCKED[True]),
     *(claim_sql.CLAIM_DELIVERABLE[True], claim_sql.BURY_EXHAUSTED[True], discard_sql.RELEASE[True]),
     *(discard_sql.DISCARD_EXPIRED[True], discard_sql.DISCARD_ORPHANED[True]),
+    *(combined_calls.CLAIM_EACH, combined_calls.ACK_EACH),
     *(delete_sql.DELETE[False], delete_sql.DELETE_UNDELIVERED[False]),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""

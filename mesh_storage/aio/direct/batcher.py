@@ -20,7 +20,7 @@ from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError,
 from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
-from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
+from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.settings import Settings
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S
@@ -59,8 +59,8 @@ class AsyncBatcher:
         self._max_bypassing = max_bypassing(self._pool.size)
         self._lock_waiters = AsyncFairSemaphore(self._pool.size // 4)
         """Limits the calls that wait in the server after their batch has found their rows locked."""
-        self._fallbacks = AsyncFairSemaphore(max(1, self._pool.size // 3))
-        """Limits the claims and acknowledgments that their batch has handed back, as after a broadcast."""
+        self._fallbacks = AsyncFairSemaphore(max(1, self._pool.size // 2))
+        """Limits the claims and acknowledgments that cannot be batched, of which a broadcast may cause many."""
 
     def is_needed(self, call: AsyncCall) -> bool:
         """Return False for a call that is alone and has no order to keep, which saves a single caller's CPU time."""
@@ -73,8 +73,8 @@ class AsyncBatcher:
         self._pool.check_caller()
         call.deadline = None if options.timeout is None else now() + options.timeout
         call.shared_failure = None
-        kind = (call.operation, options.durability, call.deadline is None)
-        queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options.durability))
+        kind = (call.operation, options.durability, options.autocommit, call.deadline is None)
+        queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options))
         if call.state != "running" or call.outcome is not None:  # The previous attempt timed out in its batch.
             await self._wait(call)
         elif queue.is_overloaded:
@@ -88,10 +88,10 @@ class AsyncBatcher:
                 is_first = call.state == "running" and call.outcome is None
             if not is_first:
                 await self._wait_for_key(call)
-                may_bypass = not queue.senders and len(self._keys.calls(call.key)) == 1
+                may_bypass = not queue.senders and not self._keys.followers(call, 1)
         if call.outcome is None:
             if not is_batchable or queue.is_bypassed or (may_bypass and self._may_bypass(call)):
-                return await separately(call, None)
+                return await (self._fall_back(call, separately) if call.is_long_poll else separately(call, None))
             call.kind = kind
             queue.submit(call)
             await call.wait(self._alarms, call.deadline)
@@ -160,8 +160,9 @@ class AsyncBatcher:
         if outcome == "locked":
             return await self._wait_for_row(call, separately)
         queue.is_bypassed |= outcome == "sharded"
-        if not call.operation.drains_queue:
-            return await separately(call, None)
+        return await (self._fall_back(call, separately) if call.operation.drains_queue else separately(call, None))
+
+    async def _fall_back(self, call: AsyncCall, separately: Separately) -> Any:
         remaining = math.inf if call.deadline is None else max(0.0, call.deadline - now())
         if not await self._fallbacks.acquire(min(self._pool.timeout, remaining)):
             raise exhausted(self._pool.size, self._pool.timeout, remaining)
@@ -220,10 +221,12 @@ class AsyncBatcher:
         finally:
             waiters.release()
 
-    def _new_queue(self, call: AsyncCall, durability: Durability) -> AsyncBatchQueue:
+    def _new_queue(self, call: AsyncCall, given: TransactionOptions) -> AsyncBatchQueue:
         """Create a queue. Calls with a timeout have a separate queue, whose batches end with their last deadline."""
         writes = call.operation.writes
-        options = TransactionOptions(read_only=not writes, durability=durability, autocommit=writes)
+        # In autocommit mode, a claim that is given up at its deadline could leave leases that nobody knows about.
+        autocommit = writes and given.autocommit and (given.timeout is None or not call.operation.drains_queue)
+        options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
         return AsyncBatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight)
 
 

@@ -39,7 +39,7 @@ class AsyncKeyOrder:
         """Return the blocked calls directly behind a call that may share its batch."""
         followers: list[AsyncCall] = []
         for call in islice(self.calls(first.key), 1, 1 + limit):
-            if call.state != "blocked" or call.is_done or call.kind != first.kind:
+            if call.state != "blocked" or call.is_done or call.kind is None or call.kind != first.kind:
                 break
             followers.append(call)
         return followers

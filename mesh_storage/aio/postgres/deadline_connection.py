@@ -217,11 +217,11 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             request = self.pgconn.get_cancel()
             threading.Thread(target=request.cancel, name="mesh_storage cancel", daemon=True).start()
 
-    def abort(self) -> None:
+    def abort(self, *, disconnect: bool) -> None:
         """End the statement of another thread or task, without waiting. The connection is not used again."""
         self.cancelled = True
         with suppress(psycopg.Error, OSError, RuntimeError):  # The connection may have been lost already.
-            abort_in_background(self.pgconn)
+            abort_in_background(self.pgconn, disconnect=disconnect)
 
     async def command(self, sql: bytes) -> None:
         """Execute statements without parameters or results, in one round trip."""

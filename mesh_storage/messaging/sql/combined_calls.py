@@ -11,6 +11,7 @@ CLAIM_EACH = statement(
     f"""
     WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), due AS MATERIALIZED (
         SELECT wanted.receiver, wanted.lease, first.message_id, first.available_at, first.seq, {MESSAGE_COLUMNS},
+            (SELECT (extract(epoch FROM now) * 1000000)::bigint FROM clock) AS new_token,
             bool_and((
                 first.attempts < wanted.attempts AND octet_length(m.content) <= :largest
                 AND (first.expires_at <= (SELECT now FROM clock)) IS NOT TRUE
@@ -29,7 +30,7 @@ CLAIM_EACH = statement(
     ), claimed AS (
         UPDATE mesh_deliveries AS d SET
             state = 'leased', attempts = attempts + 1, reason = NULL, dead_at = NULL,
-            token = greatest(token + 1, (SELECT (extract(epoch FROM now) * 1000000)::bigint FROM clock)),
+            token = greatest(token + 1, m.new_token),
             available_at = (SELECT now FROM clock) + m.lease
         FROM due AS m
         WHERE m.is_plain AND d.receiver = m.receiver AND d.message_id = m.message_id AND {expecting_one("m.seq", 0)}

@@ -96,6 +96,7 @@ class BatchQueue:
                     return
                 self.senders[sender] = set()
                 self._collector = sender
+                sender.busy_since = now()
             start_detached(partial(self._drain, sender), partial(self._retire, sender))
         except RuntimeError:  # Python cannot start a thread, for example during interpreter shutdown.
             self._retire(sender)
@@ -124,7 +125,7 @@ class BatchQueue:
             for call in calls:
                 call.state = "sent"
             self.senders.setdefault(sender, set()).update(calls)
-            sender.taken_at = now()
+            sender.busy_since = now()
             if self._collector is sender:
                 self._collector = None
         if self._waiting:
@@ -137,6 +138,7 @@ class BatchQueue:
             if self._waiting and self._collector in (None, sender) and len(self.senders) <= self._max_senders:
                 self.senders.setdefault(sender, set())
                 self._collector = sender
+                sender.busy_since = now()
                 return True
             self._remove(sender)
             return False
@@ -196,17 +198,28 @@ class BatchQueue:
                 time.sleep(_TICK_S)
                 with self._lock:
                     self._expire_calls()
-                    ages = {sender: now() - sender.taken_at for sender, calls in self.senders.items() if calls}
-                    stalled = sum(age >= _STALL_S for age in ages.values())
-                    self._max_senders = self._usual_senders + min(stalled, self._pool.size // 3 or 1)
+                    stalled = self._replace_stalled()
                     if not self.senders:
                         self._watchdog = None
                         return
-                    for sender, age in ages.items():
-                        if age >= patience and all(call.is_done for call in self.senders[sender]):
+                    for sender, calls in self.senders.items():
+                        if calls and now() - sender.busy_since >= patience and all(call.is_done for call in calls):
                             sender.abort()
                 if stalled:
                     self._start_sender()
+
+    def _replace_stalled(self) -> bool:
+        """Allow another sender for each one that is stuck, and return whether there are any."""
+        # A sender without calls is acquiring a connection. If one is idle, the sender must be stuck in connecting.
+        stalled = [
+            sender
+            for sender, calls in self.senders.items()
+            if now() - sender.busy_since >= _STALL_S and (calls or sender is not self._collector or self._pool.idle)
+        ]
+        if self._collector in stalled:
+            self._collector = None
+        self._max_senders = self._usual_senders + min(len(stalled), self._pool.size // 3 or 1)
+        return bool(stalled)
 
     def _expire_calls(self) -> None:
         pool = self._pool

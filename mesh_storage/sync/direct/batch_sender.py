@@ -11,6 +11,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
@@ -48,8 +49,8 @@ class BatchSender:
         self._operation = operation
         self._options = options
         self._report = finish
-        self.taken_at = 0.0
-        """The time at which the current batch left the queue."""
+        self.busy_since = 0.0
+        """The time at which the sender asked for a connection, or took its current batch."""
         self._connection: ServerConnection | None = None
         self._connection_lock = threading.Lock()
 
@@ -95,7 +96,8 @@ class BatchSender:
         """Cancel the running statement from another thread or task."""
         with self._connection_lock:
             if self._connection is not None:
-                self._connection.abort()
+                # A delayed write could still run after a disconnect, and overwrite a later write or leak a lease.
+                self._connection.abort(disconnect=not self._operation.writes)
                 self._connection = None
 
     def _forget_connection(self) -> None:
@@ -170,13 +172,16 @@ class BatchSender:
                 self._fail(calls, error)
                 return
         reason: Outcome = "locked" if is_locked else "separate"
+        if not is_locked and not isinstance(failure, _OrderError):
+            for call in filter(_is_follower, calls):
+                call.kind = None  # One of them may be the cause, and would make each following batch fail too.
         calls = self._without_followers(calls)
-        leaving = {call for call in calls if call.is_done or len(calls) == 1}
-        self._hand_back([*leaving], reason)
-        calls = [call for call in calls if call not in leaving]
+        if len(calls) == 1:
+            self._hand_back(calls, reason)
+            return
         middle = len(calls) // 2
         for half in filter(None, (calls[:middle], calls[middle:])):
-            self.send(half.copy, PROBE_LOCK_TIMEOUT_MS if is_locked else lock_timeout_ms)
+            self.send(partial(self._without_abandoned, half), PROBE_LOCK_TIMEOUT_MS if is_locked else lock_timeout_ms)
 
     def _wait_for_tables(self, calls: list[Call]) -> None:
         """Wait for any table lock by executing the statement for no rows. Each half would fail on such a lock."""
@@ -189,6 +194,11 @@ class BatchSender:
                 transaction.execute(batch.statement, {name: [] for name in batch.parameters})
             finally:
                 self._forget_connection()
+
+    def _without_abandoned(self, calls: list[Call]) -> list[Call]:
+        abandoned = {call for call in calls if call.is_done}
+        self._hand_back([*abandoned], "separate")
+        return [call for call in calls if call not in abandoned]
 
     def _without_followers(self, calls: list[Call]) -> list[Call]:
         """Return the first call for each key, and let the other calls wait for their key again."""

@@ -60,7 +60,8 @@ def claim_once(
     try:
         return executor.run(storage, None, call)
     except BaseException as error:  # A signal handler may raise any exception.
-        if call.state == "sent" or (call.leased() and not isinstance(error, MeshStorageError)):
+        is_batched = call.state == "sent" or isinstance(call.outcome, tuple)
+        if is_batched or (call.claimed_separately and not isinstance(error, MeshStorageError)):
             executor.shared.in_flight.add(call)
             releasing = start(executor, _release, executor.shared, call)
             if not isinstance(error, MeshStorageError):

@@ -73,7 +73,7 @@ class DeliveryPoller:
         self._waiters: dict[str, list[WaitingClaim]] = {}
         """The waiting callers of each receiver, in arrival order."""
         self._all: set[WaitingClaim] = set()
-        self._unchecked: set[str] = set()
+        self._unchecked: dict[str, None] = {}
         """The receivers that the next poll looks up by name."""
         self._rotation: list[str] = []
         self._idle: set[tuple[str, ...]] = set()
@@ -94,7 +94,7 @@ class DeliveryPoller:
                 self._idle.discard(waiter.receivers)
                 for name in waiter.receivers:
                     self._waiters.setdefault(name, []).append(waiter)
-                    self._unchecked.add(name)
+                    self._unchecked[name] = None
                 if self._task is not None:
                     return
                 self._task = task
@@ -115,7 +115,7 @@ class DeliveryPoller:
                     waiters.remove(waiter)
                 if not waiters:
                     self._waiters.pop(name, None)
-                    self._unchecked.discard(name)
+                    self._unchecked.pop(name, None)
 
     def note_idle(self, receivers: tuple[str, ...]) -> None:
         """Record that a wait has expired."""
@@ -166,7 +166,7 @@ class DeliveryPoller:
                 (row,) = transaction.fetch_all(POLL, cursor.parameters(names))
             except MeshStorageError:
                 with self._lock:
-                    self._unchecked.update(names)
+                    self._unchecked.update(dict.fromkeys(names))
                 raise
             return cursor.advance(row)
 
@@ -174,9 +174,9 @@ class DeliveryPoller:
         with self._lock:
             self._rotation = self._rotation or [*self._waiters]
             rechecked = [self._rotation.pop() for _ in range(min(_RECHECKED, len(self._rotation)))]
-            self._unchecked.update(self._waiters if include_all else rechecked)
+            self._unchecked.update(dict.fromkeys(self._waiters if include_all else rechecked))
             names = [*self._unchecked]
-            self._unchecked = {*names[MAX_NAMES:]}
+            self._unchecked = dict.fromkeys(names[MAX_NAMES:])
             return names[:MAX_NAMES]
 
     def _due_on_workers(self, transaction: Transaction) -> dict[str, int]:
@@ -196,7 +196,7 @@ class DeliveryPoller:
                     self._wake_receiver(name, due[name])
 
     def _wake_receiver(self, name: str, unassigned: int) -> None:
-        self._unchecked.add(name)  # A woken caller may leave deliveries behind for the other callers.
+        self._unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
         for waiter in self._waiters.get(name, ()):
             if unassigned <= 0:
                 break

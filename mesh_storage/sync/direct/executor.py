@@ -56,14 +56,17 @@ class CallExecutor:
         self.batcher = shared.batcher if options.lease is None and not options.replica else None
         """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
-        self._options = base = TransactionOptions(durability=options.durability, timeout=seconds)
+        base = TransactionOptions(durability=options.durability, timeout=seconds)
         base.check()
         self.within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
         if options.lease is not None and not hasattr(options.lease, "fence"):
             raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
+        # A lease is checked by the COMMIT. An autocommit write that has timed out could run after its own retry.
+        autocommit = options.lease is None and (self.within is None or seconds is None)
+        self._options = base._replace(autocommit=autocommit)
         self._by_mode = {
             CallMode.READ: base._replace(read_only=True),
-            CallMode.AUTOCOMMIT: base._replace(autocommit=options.lease is None),  # A lease is checked by the COMMIT.
+            CallMode.AUTOCOMMIT: self._options,
             CallMode.TRANSACTION: base,
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
@@ -86,7 +89,9 @@ class CallExecutor:
                 check_open(closed=True)
             while True:
                 if retry is not None:
-                    options = TransactionOptions(durability=options.durability, timeout=retry.timeout())
+                    options = TransactionOptions(
+                        durability=options.durability, timeout=retry.timeout(), autocommit=options.autocommit
+                    )
                 try:
                     if batcher is None:
                         return _attempt(self._context(storage, mode or call.mode, retry), work)

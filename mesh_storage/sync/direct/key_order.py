@@ -41,7 +41,7 @@ class KeyOrder:
         """Return the blocked calls directly behind a call that may share its batch."""
         followers: list[Call] = []
         for call in islice(self.calls(first.key), 1, 1 + limit):
-            if call.state != "blocked" or call.is_done or call.kind != first.kind:
+            if call.state != "blocked" or call.is_done or call.kind is None or call.kind != first.kind:
                 break
             followers.append(call)
         return followers

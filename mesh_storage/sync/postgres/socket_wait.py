@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import select
+
 from psycopg import waiting
 
 MAY_BLOCK_MS = 5
@@ -11,7 +13,9 @@ MAY_BLOCK_MS = 5
 class SocketWaiter:
     """Waits for I/O on the socket of one connection."""
 
-    wait = staticmethod(waiting.wait)
+    def __init__(self) -> None:
+        # psycopg chooses its function at import. If gevent has patched since then, it would block all greenlets.
+        self.wait = waiting.wait_poll if select.select.__module__.startswith("gevent") else waiting.wait
 
     def close(self) -> None:
         """Do nothing. Only the async API has to unregister the socket from an event loop."""
