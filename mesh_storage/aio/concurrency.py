@@ -83,7 +83,8 @@ async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:
 async def shielded_result(started: asyncio.Future[T]) -> T:
     """Wait for the result of a background task. Cancelling the wait does not cancel that task."""
     # From Python 3.14, `asyncio.shield` logs a traceback if the task fails after the wait was cancelled.
-    await asyncio.wait([started])
+    if not started.done():  # Cleanup code relies on getting a finished result without a chance of cancellation.
+        await asyncio.wait([started])
     return started.result()
 
 
