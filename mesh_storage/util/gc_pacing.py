@@ -12,7 +12,8 @@ import gc
 _DEFAULT = 10
 """CPython's number of middle-generation collections per full collection."""
 _STEP = 10_000
-_PER_STEP = 50
+_PER_STEP = 250
+"""With this factor, a full collection runs about every five minutes in the fleet benchmark."""
 
 
 class _Pacer:

@@ -44,13 +44,15 @@ def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
     run(mesh_storage_url, body, pool_size=1, pool_timeout=0.2)
 
 
-def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storage_url):
+@pytest.mark.parametrize("within", [None, 60])
+def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storage_url, within):
     async def body(storage):
+        messages = storage.with_options(within=within).messages
         async with storage.begin():
-            tasks = [asyncio.create_task(storage.messages.send(message(number))) for number in range(1000)]
+            tasks = [asyncio.create_task(messages.send(message(number))) for number in range(1000)]
             heartbeat = asyncio.create_task(storage.node_states.put("a", {}))
             while not tasks[-1].done():
-                tasks.append(asyncio.create_task(storage.messages.send(message(len(tasks)))))
+                tasks.append(asyncio.create_task(messages.send(message(len(tasks)))))
                 await asyncio.wait(tasks[-1:], timeout=0.1)
             error = tasks[-1].exception()
             assert (type(error), error.retryable, error.committed) == (UnavailableError, True, "no")
@@ -60,7 +62,7 @@ def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storag
             await asyncio.wait(tasks)
             assert waiting_calls(storage) == 1
         await heartbeat
-        await storage.with_options(within=10).messages.send(message(0))
+        await storage.run(lambda uow: uow.messages.send(message(0)))
         assert await storage.messages.count() == 1
 
     run(mesh_storage_url, body, pool_size=1)
@@ -174,7 +176,7 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 
 
 @pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
-@pytest.mark.parametrize(("own", "expected"), [(10, 50), (11, 11)], ids=["default", "set by the application"])
+@pytest.mark.parametrize(("own", "expected"), [(10, 250), (11, 11)], ids=["default", "set by the application"])
 def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
     async def body(storage):
         polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(10_002)]

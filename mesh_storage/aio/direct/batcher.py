@@ -237,7 +237,7 @@ def max_bypassing(pool_size: int) -> int:
 
 def _reject(call: AsyncCall) -> MeshStorageError:
     message = f"{call.operation.name} was rejected, because the storage is overloaded; retry later, or add a process"
-    call.shared_failure = SharedFailure(UnavailableError(message), -math.inf)
+    call.shared_failure = SharedFailure(UnavailableError(message), -math.inf, is_overload=True)
     return UnavailableError(message)
 
 

@@ -27,6 +27,7 @@ class SharedFailure(NamedTuple):
 
     error: MeshStorageError
     arrived_before: float
+    is_overload: bool = False
 
 
 class Target(NamedTuple):

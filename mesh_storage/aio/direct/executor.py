@@ -29,6 +29,7 @@ T = TypeVar("T")
 Work = Callable[[AsyncUnitOfWork], Awaitable[T]]
 
 _ATTEMPTS = 5
+_MAX_CALLS_FOR_RETRY = 10_000
 
 
 class CallOptions(NamedTuple):
@@ -112,6 +113,11 @@ class AsyncCallExecutor:
 
     def _may_retry(self, call: Any, error: MeshStorageError) -> bool:
         if isinstance(call, AsyncCall) and (call.is_long_poll or (call.shared_failure and self.within is None)):
+            return False
+        # With this many unfinished calls, retries would take all CPU time, and the process would never recover.
+        if self.within is not None and len(self.shared.in_flight.callers) > _MAX_CALLS_FOR_RETRY:
+            return False
+        if isinstance(call, AsyncCall) and call.shared_failure and call.shared_failure.is_overload:
             return False
         if self.within is None or self.shared.in_flight.is_closing:
             return error.retryable and error.committed == "no"
