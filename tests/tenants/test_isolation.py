@@ -218,3 +218,13 @@ def test_listener_can_select_a_schema_per_tenant(open_storage, mesh_storage_url,
         for tenant in ("red", "blue") * 7:
             with acting_as(tenant):
                 assert storage.repository(Invoice).get(1).tenant == tenant
+
+
+def test_slow_claim_of_a_session_tenant_does_not_hide_deliveries_from_the_next(open_storage, tenant_url, monkeypatch):
+    monkeypatch.setattr("mesh_storage.messaging.scan_hints.LONG_S", 0)
+    with open_storage(tenant_url) as storage, storage.begin() as uow:
+        uow.session.execute(text("SET LOCAL app.tenant = 'red'"))
+        send(uow, "red")
+        for tenant in ("blue", "red"):
+            uow.session.execute(text(f"SET LOCAL app.tenant = '{tenant}'"))
+            assert len(uow.messages.claim("gw")) == (tenant == "red")

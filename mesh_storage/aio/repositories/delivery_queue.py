@@ -353,7 +353,8 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
     def _get_marks(self) -> scan_hints.LowWaterMarks:
         """Return the connection's low-water marks, or new ones if another tenant may have moved them."""
-        if self._transaction.pool.listeners.allow_sharing():
+        # A session can select a tenant too, with SET LOCAL or in an `after_begin` listener.
+        if self._transaction.session is None and self._transaction.pool.listeners.allow_sharing():
             return scan_hints.low_water_marks(self._transaction.connection)
         return scan_hints.LowWaterMarks()
 
