@@ -28,7 +28,7 @@ class _IdleConnection:
     """A placeholder that looks like an idle connection until a real connection is acquired."""
 
     pgconn = SimpleNamespace(transaction_status=IDLE)
-    is_distributed = is_shared = cancelled = aborted_by = silent = is_overdue = None
+    is_distributed = is_shared = cancelled = aborted_by = silent = is_overdue = has_session_state = None
 
 
 class LazyTransaction(Transaction):
