@@ -58,7 +58,7 @@ class Operation(Protocol):
 Binding = tuple[Operation, Hashable, Any] | None
 """The operation, the ordering key and the item of a call, or None if the call bypasses the batching mechanism.
 
-Calls with equal ordering keys run one at a time. The ordering key is None for a read. The item is None if the call must
+Calls with equal ordering keys apply in order. The ordering key is None for a read. The item is None if the call must
 keep its order but cannot be batched.
 """
 Bind = Callable[..., Binding]

@@ -27,7 +27,7 @@ class LazyServer:
         self._settings = settings
         self._is_bundled = _is_bundled(settings)
         self.expected = _bundled_placeholder(settings) if self._is_bundled else open_server(settings)
-        """What is known about the server before it is opened. A bundled server has no address yet."""
+        """The connection details before the server is opened. A bundled server has no address yet."""
         self._attempt: Future[Server] | None = None
         self._is_closed = False
         self.after_fork()

@@ -224,7 +224,7 @@ class AsyncBatcher:
     def _new_queue(self, call: AsyncCall, given: TransactionOptions) -> AsyncBatchQueue:
         """Create a queue. Calls with a timeout have a separate queue, whose batches end with their last deadline."""
         writes = call.operation.writes
-        # In autocommit mode, a claim that is given up at its deadline could leave leases that nobody knows about.
+        # In autocommit mode, a claim that is given up at its deadline could leave leases that no caller holds.
         autocommit = writes and given.autocommit and (given.timeout is None or not call.operation.drains_queue)
         options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
         return AsyncBatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight)
