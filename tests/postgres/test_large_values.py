@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 import sqlalchemy as sa
@@ -17,6 +17,7 @@ from tests.support.both_apis import opener
 from tests.support.processes import ROOT
 
 MIB = 2**20
+BACKEND_PID = sa.text("SELECT pg_backend_pid()")
 
 
 @pytest.fixture(params=["sync", "asyncio"])
@@ -25,17 +26,25 @@ def storage(request, mesh_storage_url):
         yield opened
 
 
-@pytest.fixture
-def flushes(monkeypatch):
-    """Return a list that receives an entry for each write of a sending thread."""
-    calls, original = [], large_sends._flush_without_gil
+@contextmanager
+def counting_writes(monkeypatch, pid):
+    """Yield a list that receives an entry for each write of a sending thread.
+
+    The server is suspended until the thread starts. If it read as fast as the client writes, the socket would never
+    fill up, and no thread would be needed.
+    """
+    calls = []
+    original = large_sends._flush_without_gil
 
     def counted(pgconn):
+        suspension.close()
         flush = original(pgconn)
         return lambda: calls.append(None) or flush()
 
     monkeypatch.setattr(large_sends, "_flush_without_gil", counted)
-    return calls
+    with ExitStack() as suspension:
+        suspension.enter_context(frozen(pid))
+        yield calls
 
 
 @pytest.mark.slow
@@ -46,31 +55,34 @@ def test_value_of_the_maximum_size_is_stored_and_read_back(storage):
 
 
 @pytest.mark.parametrize("path", ["first", "prepared", "session", "executemany"])
-def test_large_statement_is_sent_in_a_few_writes(storage, flushes, path):
+def test_large_statement_is_sent_in_a_few_writes(storage, monkeypatch, path):
     value = bytes(24 * MIB)
     with storage.begin() as uow:
         if path != "first":
             uow.state.put_many({"a": b"", "b": b""})
             uow.state.put("a", b"small")
-        if path in ("first", "prepared"):
-            uow.state.put("a", value)
-        else:
-            rows = [{"name": key, "new": value} for key in ("a" if path == "session" else "ab")]
-            uow.session.execute(sa.text("UPDATE mesh_state SET value = :new WHERE key = :name"), rows)
+        with counting_writes(monkeypatch, uow.session.scalar(BACKEND_PID)) as flushes:
+            if path in ("first", "prepared"):
+                uow.state.put("a", value)
+            else:
+                rows = [{"name": key, "new": value} for key in ("a" if path == "session" else "ab")]
+                uow.session.execute(sa.text("UPDATE mesh_state SET value = :new WHERE key = :name"), rows)
         assert uow.state.get("a").value == value
     assert 1 <= len(flushes) < 30  # A non-blocking socket needs more than 100 writes for a value of this size.
 
 
 def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatch):
-    original, stopped = large_sends._flush_without_gil, ExitStack()
+    started = []
+    original = large_sends._flush_without_gil
+    monkeypatch.setattr(large_sends, "_flush_without_gil", lambda pgconn: started.append(None) or original(pgconn))
 
-    def freeze_server(pgconn):
-        stopped.enter_context(frozen(pgconn.backend_pid))
-        return original(pgconn)
+    def put(uow):
+        with frozen(uow.session.scalar(BACKEND_PID)):
+            uow.state.put("large", bytes(64 * MIB))
 
-    monkeypatch.setattr(large_sends, "_flush_without_gil", freeze_server)
-    with stopped, pytest.raises(StorageTimeoutError, match="did not respond"), storage.begin(timeout=1) as uow:
-        uow.state.put("large", bytes(64 * MIB))
+    with pytest.raises(StorageTimeoutError, match="did not respond"), storage.begin(timeout=2) as uow:
+        put(uow)
+    assert started
     assert storage.run(lambda uow: uow.state.find("large")) is None
 
 
