@@ -135,6 +135,22 @@ def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url,
         assert (calls[0].result().key, calls[1].result(), poll.result()) == ("k", 0, [])
 
 
+def test_within_stops_retrying_while_too_many_calls_are_unfinished(mesh_storage_url, tmp_path, monkeypatch):
+    monkeypatch.setattr("mesh_storage.aio.direct.executor._MAX_CALLS_FOR_RETRY", 20)
+
+    async def body(storage):
+        relay.stop()
+        state = storage.with_options(within=60).state
+        tasks = [asyncio.create_task(state.find(str(number))) for number in range(30)]
+        failed, retrying = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        assert {type(task.exception()) for task in failed} == {UnavailableError}
+        relay.start()
+        assert (await asyncio.gather(*retrying, return_exceptions=True)).count(None) >= 15
+
+    with relayed(mesh_storage_url, tmp_path) as relay:
+        run(relay.url, body)
+
+
 @without_pooler
 def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_storage, mesh_storage_url, raw):
     body = "IF nextval('calls') <> 2 THEN PERFORM pg_terminate_backend(pg_backend_pid()); END IF; RETURN NEW;"
