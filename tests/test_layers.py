@@ -20,7 +20,7 @@ ROOT = "__init__"
 LAYERS = """
     version pickle_compat util.redaction errors util settings models
     postgres.statement postgres.types postgres.transaction postgres.connect postgres.replication postgres embedded
-    tables orm kv nodes messaging raft changefeed retention_sql cache batching
+    tables orm kv nodes messaging raft changefeed retention_sql cache sharding batching
     aio.concurrency aio.postgres sync.concurrency sync.postgres sync.bootstrap
     schema telemetry health backup sync aio __init__ topology cli testing __main__
 """

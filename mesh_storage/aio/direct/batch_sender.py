@@ -14,8 +14,8 @@ from functools import partial
 from mesh_storage.aio.direct.call import AsyncCall, Outcome, copy_error
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.shards import is_single_server
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.base import is_single_server
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row

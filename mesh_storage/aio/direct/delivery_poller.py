@@ -16,8 +16,8 @@ from functools import partial
 from mesh_storage.aio.concurrency import AsyncAlarms, AsyncSignal, start_detached
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.shards import is_single_server
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.base import is_single_server
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError
 from mesh_storage.messaging.due_cursor import MAX_NAMES, POLL, DueCursor
 from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER, DUE_OF_ALL_RECEIVERS

@@ -51,6 +51,7 @@ from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.slow_log import SlowLog
 from mesh_storage.settings import Settings
+from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
 
@@ -75,6 +76,9 @@ class AsyncPool:
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
         self.pooler: Pooler | None = None
+        self.shard_map: ShardMap | None = None
+        """The shards of a distributed database, once `load_shard_map` has read them."""
+        self.shard_map_expires_at = -math.inf
         self.last_commit = object()
         """An object that is replaced after each commit that changes versioned rows, so that caches can detect the
         commit. A counter is not used because it would need a lock."""

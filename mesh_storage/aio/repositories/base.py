@@ -6,9 +6,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
+from mesh_storage.aio.postgres.shards import is_single_server
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import NotFoundError
-from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
@@ -17,18 +17,6 @@ from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import TableStatements
 
 T = TypeVar("T")
-
-
-async def is_single_server(transaction: AsyncTransaction) -> bool:
-    """Return True unless the database is distributed with Citus.
-
-    A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
-    """
-    connection = transaction.connection
-    if connection.is_distributed is None:
-        ((is_distributed,),) = await transaction.fetch_all(IS_DISTRIBUTED)
-        connection.is_distributed = bool(is_distributed)
-    return not connection.is_distributed
 
 
 class AsyncPaginator(Generic[T]):

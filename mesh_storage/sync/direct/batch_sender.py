@@ -21,8 +21,8 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.direct.call import Call, Outcome, copy_error
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.shards import is_single_server
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.repositories.base import is_single_server
 
 _LOCK_TIMEOUT_MS = 100
 """How long a batch waits for each lock. The limit is long enough for another process's batch to commit. The limit is

@@ -22,8 +22,8 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.concurrency import Alarms, Signal, start_detached
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.shards import is_single_server
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.repositories.base import is_single_server
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util import clock, gc_pacing
 from mesh_storage.util.fork_safety import renew_after_fork

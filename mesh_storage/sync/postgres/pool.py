@@ -38,6 +38,7 @@ from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.slow_log import SlowLog
 from mesh_storage.settings import Settings
+from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.sync.concurrency import (
     call_sqlalchemy,
     join_owned,
@@ -77,6 +78,9 @@ class Pool:
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
         self.pooler: Pooler | None = None
+        self.shard_map: ShardMap | None = None
+        """The shards of a distributed database, once `load_shard_map` has read them."""
+        self.shard_map_expires_at = -math.inf
         self.last_commit = object()
         """An object that is replaced after each commit that changes versioned rows, so that caches can detect the
         commit. A counter is not used because it would need a lock."""

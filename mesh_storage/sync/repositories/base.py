@@ -9,8 +9,8 @@ from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
 from mesh_storage.errors import NotFoundError
-from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.sync.postgres.shards import is_single_server
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
@@ -19,18 +19,6 @@ from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import TableStatements
 
 T = TypeVar("T")
-
-
-def is_single_server(transaction: Transaction) -> bool:
-    """Return True unless the database is distributed with Citus.
-
-    A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
-    """
-    connection = transaction.connection
-    if connection.is_distributed is None:
-        ((is_distributed,),) = transaction.fetch_all(IS_DISTRIBUTED)
-        connection.is_distributed = bool(is_distributed)
-    return not connection.is_distributed
 
 
 class Paginator(Generic[T]):

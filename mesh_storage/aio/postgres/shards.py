@@ -1,0 +1,35 @@
+"""Find out whether a database is distributed, and keep a pool's map of its shards up to date."""
+
+from __future__ import annotations
+
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
+from mesh_storage.sharding.shard_map import FEATURES, SHARDS, ShardMap
+from mesh_storage.util.clock import now
+
+_MAX_AGE_S = 2.0
+
+
+async def is_single_server(transaction: AsyncTransaction) -> bool:
+    """Return True unless the database is distributed with Citus.
+
+    A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
+    """
+    connection = transaction.connection
+    if connection.is_distributed is None:
+        ((is_distributed,),) = await transaction.fetch_all(IS_DISTRIBUTED)
+        connection.is_distributed = bool(is_distributed)
+    return not connection.is_distributed
+
+
+async def load_shard_map(transaction: AsyncTransaction) -> ShardMap | None:
+    """Return a recent map of the shards, or None on a single server. No worker is contacted."""
+    if await is_single_server(transaction):
+        return None
+    pool = transaction.pool
+    if pool.shard_map is None or now() >= pool.shard_map_expires_at:
+        ((has_citus, has_functions),) = await transaction.fetch_all(FEATURES)
+        rows = await transaction.fetch_all(SHARDS) if has_citus else []
+        pool.shard_map = ShardMap(rows, has_functions=has_functions)
+        pool.shard_map_expires_at = now() + _MAX_AGE_S
+    return pool.shard_map

@@ -1,0 +1,69 @@
+"""Find the shard and the worker of a receiver or a node, without asking the server for each name.
+
+The map is only used to group and sort rows. Citus still routes every row, so an outdated map cannot misplace one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.sharding.text_hash import hash_text
+
+FEATURES = Statement(
+    """
+    SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, has_function_privilege(
+        CAST(to_regproc('mesh_worker_poll') AS oid), 'EXECUTE'
+    ) IS TRUE
+    """
+)
+"""Selects whether Citus is installed, and whether the role may call the worker functions."""
+SHARDS = Statement(
+    """
+    SELECT logicalrelid = CAST('mesh_node_state' AS regclass), CAST(shardminvalue AS integer), shardid, min(groupid)
+    FROM pg_catalog.pg_dist_shard JOIN pg_catalog.pg_dist_placement USING (shardid)
+    WHERE logicalrelid IN (CAST('mesh_messages' AS regclass), CAST('mesh_node_state' AS regclass))
+    AND shardminvalue IS NOT NULL GROUP BY 1, 2, 3 ORDER BY 2
+    """
+)
+
+
+class Shard(NamedTuple):
+    """One shard. A multi-row INSERT visits shards in the order of their ids."""
+
+    id: int
+    worker: int
+    """The worker's `groupid` in `pg_dist_node`. The coordinator has the number 0."""
+
+
+class Placement:
+    """The shards of one group of colocated tables. A table that is not distributed yet counts as one shard."""
+
+    def __init__(self, rows: list[Row]) -> None:
+        self._starts: list[int] = [row[1] for row in rows[1:]]
+        self.shards = [Shard(*row[2:]) for row in rows] or [Shard(0, 0)]
+        self.workers = frozenset(shard.worker for shard in self.shards)
+
+    def find(self, name: str) -> Shard:
+        """Return the shard that stores the rows of a name."""
+        return self.shards[bisect_right(self._starts, hash_text(name))]
+
+    def group(self, names: Iterable[str]) -> dict[int, list[str]]:
+        """Return the names by worker."""
+        groups: dict[int, list[str]] = {}
+        for name in names:
+            groups.setdefault(self.find(name).worker, []).append(name)
+        return groups
+
+
+class ShardMap:
+    """The shards of a distributed database at one time."""
+
+    def __init__(self, rows: list[Row], *, has_functions: bool) -> None:
+        self.receivers = Placement([row for row in rows if not row[0]])
+        """The placement of messages, deliveries and ordering groups."""
+        self.nodes = Placement([row for row in rows if row[0]])
+        """The placement of node states."""
+        self.has_functions = has_functions
