@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
-from mesh_storage.batching.operation import MAX_VALUE_SIZE, Batch, Binding, Operation, encode_valid
+from mesh_storage.batching.operation import MAX_VALUE_SIZE, Batch, Binding, Operation, encode_valid, sorted_columns
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.messaging import receipts
 from mesh_storage.messaging.sql import settle as settle_sql
@@ -13,6 +14,8 @@ from mesh_storage.messaging.sql.claim import read_delivery
 from mesh_storage.messaging.sql.combined_calls import ACK_EACH, CLAIM_EACH
 from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_lease, check_receiver
 from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.sharding import worker_calls
+from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables import validation
 from mesh_storage.tables.pagination import MAX_ROWS
 
@@ -63,6 +66,12 @@ class _Claim(Operation):
     def result(self, item: Row, row: Row) -> list[Delivery]:  # noqa: ARG002 - the signature of `Operation`
         return [*map(read_delivery, row)]
 
+    def find_shard(self, item: Row, shard_map: ShardMap) -> Shard:
+        return shard_map.receivers.find(item[0])
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        return batch.on_worker(worker_calls.CLAIM, "receiver")
+
 
 class _Ack(Operation):
     """An item is a tuple of deliveries or receipts, the expected receiver and the result."""
@@ -100,6 +109,18 @@ class _Ack(Operation):
     def result(self, item: Row, row: Row) -> bool:  # noqa: ARG002 - the signature of `Operation`
         return True
 
+    def find_shard(self, item: Row, shard_map: ShardMap) -> Shard | None:
+        # The worker commits its batch at once, so it could not undo a call that holds only some of its leases.
+        leases = [*_leases_of(*item)]
+        return shard_map.receivers.find(leases[0][0]) if len(leases) == 1 else None
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        batch = batch.on_worker(worker_calls.ACK, "receiver")
+        if not batch.parameters["content"]:
+            return batch
+        # The coordinator stores the results, and must commit them before the deliveries disappear.
+        return batch._replace(needs_transaction=True, follow_up=partial(_record_results, batch.parameters))
+
 
 def _leases_of(claims: Row, receiver: object, result: bytes | None) -> dict[Row, Row]:
     """Return the parameters of a call by receiver and message id, or nothing if the call must run separately."""
@@ -126,6 +147,14 @@ def _unblock_keys(removed: list[Row]) -> tuple[Statement, Parameters] | None:
         return None
     receivers, keys, numbers = zip(*heads, strict=True)
     return settle_sql.ADVANCE[True], {"receiver": [*receivers], "key": [*keys], "seq": [*numbers]}
+
+
+def _record_results(parameters: Parameters, removed: list[Row]) -> tuple[Statement, Parameters] | None:
+    names = ("receiver", "message_id", "token", "content")
+    held = set(removed)
+    leases = zip(*(parameters[name] for name in names), strict=True)
+    results = [lease for lease in leases if lease[:2] in held and lease[3] is not None]
+    return (worker_calls.RECORD_RESULTS, sorted_columns(names, results)) if results else None
 
 
 _CLAIM = _Claim()

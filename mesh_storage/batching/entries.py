@@ -17,6 +17,8 @@ from mesh_storage.batching.operation import (
 from mesh_storage.kv.sql import STATE, check_ttl
 from mesh_storage.nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.sharding import worker_calls
+from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables.sql import KeyValueStatements
 
 Item = tuple[str, Any, timedelta | None]
@@ -55,6 +57,12 @@ class _Upsert(Operation):
     def result(self, item: Item, row: Row) -> Any:
         return self._entries.load.of_values((item[0], *row))
 
+    def find_shard(self, item: Item, shard_map: ShardMap) -> Shard:
+        return shard_map.nodes.find(item[0])
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        return batch.on_worker(worker_calls.PUT_STATES, "key")
+
     def _row(self, value: object, returned: Row) -> Row:
         return (value, *returned[1:])
 
@@ -71,6 +79,9 @@ class _Merge(_Upsert):
 
     def result(self, item: Item, row: Row) -> Any:  # noqa: ARG002 - the signature of `Operation`
         return self._entries.load.one(row)
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        return batch.on_worker(worker_calls.MERGE_STATES, "key")
 
     def _row(self, value: object, returned: Row) -> Row:  # noqa: ARG002 - the signature of the base class
         return returned

@@ -19,6 +19,8 @@ from mesh_storage.messaging.types import check_times
 from mesh_storage.models import Message
 from mesh_storage.models.undo_log import UndoLog, mark_written
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.sharding import worker_calls
+from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables import validation
 
 Item = tuple[Message, timedelta | None, timedelta | None, str | None]
@@ -61,6 +63,14 @@ class _Insert(Operation):
         vars(message).update(timestamp=row[1], created_at=row[2], queued=self is not _STORE)
         mark_written(message, UndoLog(), ())  # The write is committed, so the undo log is never used.
         return message
+
+    def find_shard(self, item: Item, shard_map: ShardMap) -> Shard | None:
+        receiver = vars(item[0]).get("to_node")
+        return shard_map.receivers.find(receiver) if isinstance(receiver, str) else None
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        count = 0 if self is _STORE else max(batch.parameters["position"]) + 1
+        return batch.on_worker(worker_calls.SEND, "to_node")._replace(delivery_numbers=count)
 
 
 def _encode(items: list[Item]) -> list[Row]:

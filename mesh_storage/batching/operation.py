@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.sharding.shard_map import Shard, ShardMap
 
 MAX_VALUE_SIZE = 2**16
 """The size of the largest value that is written in a batch, in bytes or, for JSON, in characters."""
@@ -27,6 +28,12 @@ class Batch(NamedTuple):
     """Whether `split` may raise an error that must roll back the statement."""
     follow_up: Callable[[list[Row]], tuple[Statement, Parameters] | None] | None = None
     """Returns a second statement for the same transaction, if the rows call for one."""
+    delivery_numbers: int = 0
+    """How many values of the coordinator's delivery sequence a worker function needs as its parameter `numbers`."""
+
+    def on_worker(self, call: Statement, names: str) -> Batch:
+        """Return the batch as a call of a worker function. The parameter `names` holds the receivers or the nodes."""
+        return Batch(call, {**self.parameters, "anchor": self.parameters[names][0], "numbers": []}, self.split)
 
 
 class Operation(Protocol):
@@ -37,7 +44,7 @@ class Operation(Protocol):
     writes: bool
     """Whether the operation writes. The items of a write batch have distinct ordering keys."""
     is_sharded: bool
-    """Whether a distributed database executes a single call on one shard."""
+    """Whether a distributed database batches the calls by worker, with `find_shard` and `convert_for_worker`."""
     waits_for_rows: bool = True
     """Whether a write may wait for a row lock."""
     weight: int = 1
@@ -53,6 +60,14 @@ class Operation(Protocol):
     def result(self, item: Any, row: Row) -> Any:
         """Return the result of one call. This method runs in the caller's thread or task."""
         ...
+
+    def find_shard(self, item: Any, shard_map: ShardMap) -> Shard | None:  # noqa: ARG002
+        """Return the shard of a call, or None if the call must run separately in a distributed database."""
+        return None
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        """Return the equivalent of a batch whose rows are all on one Citus worker."""
+        return batch
 
 
 Binding = tuple[Operation, Hashable, Any] | None

@@ -15,6 +15,8 @@ from mesh_storage.orm.listeners import READS
 from mesh_storage.orm.model_info import Model
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Row
+from mesh_storage.sharding import worker_calls
+from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables.sql import TableStatements
 
 
@@ -45,6 +47,12 @@ class _EntryRead(Operation):
         if item[2]:
             raise NotFoundError(self._table.name, item[0])
         return None
+
+    def find_shard(self, item: tuple[str, str, bool], shard_map: ShardMap) -> Shard:
+        return shard_map.nodes.find(item[1])
+
+    def convert_for_worker(self, batch: Batch) -> Batch:
+        return batch._replace(statement=worker_calls.GET_STATES)
 
 
 class _ModelRead(Operation):

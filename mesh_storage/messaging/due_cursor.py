@@ -45,10 +45,11 @@ POLL = statement(
 class DueCursor:
     """The position of one sequence of polls."""
 
-    def __init__(self) -> None:
+    def __init__(self, skew: timedelta = timedelta(0)) -> None:
+        self._overlap = _OVERLAP + skew
         self._floor: datetime | None = None
         self._polled_at: datetime | None = None
-        self._server_start: datetime | None = None
+        self._server_start: object = None
         self._open: dict[int, datetime | None] = {}
         """For each open transaction, the last time at which it had not begun to write, if that is known."""
         self.has_gap = False
@@ -63,7 +64,7 @@ class DueCursor:
         previous = self._polled_at
         self.has_gap = len(recent) >= MAX_NAMES
         if previous is not None and (server_start != self._server_start or now < previous):
-            self.has_gap = True  # The server has been replaced, or its clock has been set back.
+            self.has_gap = True  # The server or a worker's shards have changed, or the clock has been set back.
             self._open.clear()
             previous = None
         _, xmax, listed = str(snapshot).split(":")
@@ -71,7 +72,7 @@ class DueCursor:
         still_open = {xid: self._open.pop(xid, previous) for xid in open_ids}
         starts_of_ended = self._open.values()
         self.has_gap |= None in starts_of_ended
-        self._floor = min([now, *filter(None, starts_of_ended)]) - _OVERLAP
+        self._floor = min([now, *filter(None, starts_of_ended)]) - self._overlap
         self._open = still_open
         self._polled_at = now
         self._server_start = server_start

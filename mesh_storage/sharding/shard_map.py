@@ -9,6 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sharding.text_hash import hash_text
 
@@ -48,7 +49,8 @@ class Placement:
 
     def find(self, name: str) -> Shard:
         """Return the shard that stores the rows of a name."""
-        return self.shards[bisect_right(self._starts, hash_text(name))]
+        # A longer name is rejected later, and must not fill the cache of hashes.
+        return self.shards[bisect_right(self._starts, hash_text(name[:NAME_LENGTH]))]
 
     def group(self, names: Iterable[str]) -> dict[int, list[str]]:
         """Return the names by worker."""

@@ -18,6 +18,7 @@ from mesh_storage.aio.direct.call import AsyncCall, Outcome
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.direct.key_order import AsyncKeyOrder
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import Committed, UnavailableError
 from mesh_storage.postgres.connect.client_timeouts import exhausted
@@ -40,7 +41,7 @@ def is_overload(calls: int, oldest_wait: float) -> bool:
 
 
 class AsyncBatchQueue:
-    """The waiting calls of one operation with one set of transaction options."""
+    """The waiting calls of one operation with one set of transaction options, and for one Citus worker."""
 
     def __init__(  # noqa: PLR0917
         self,
@@ -50,7 +51,9 @@ class AsyncBatchQueue:
         lock: threading.Lock,
         keys: AsyncKeyOrder,
         in_flight: AsyncInFlight,
+        worker_slots: AsyncFairSemaphore | None,
     ) -> None:
+        self._worker_slots = worker_slots
         self._pool = pool
         self._operation = operation
         self._options = options
@@ -58,9 +61,9 @@ class AsyncBatchQueue:
         self._keys = keys
         self._in_flight = in_flight
         self._max_size = MAX_BATCH_SIZE * operation.weight
-        self._usual_senders = self._max_senders = 2 if operation.writes else 1
+        self._usual_senders = self._max_senders = 2 if operation.writes and worker_slots is None else 1
         """With two batches in flight, the client prepares one batch while the server commits the other. Reads have no
-        commit to wait for, and gain more from larger batches."""
+        commit to wait for, and gain more from larger batches. So does a Citus coordinator, whose cost is per batch."""
         self._waiting = OrderedDict[AsyncCall, None]()
         self.senders: dict[AsyncBatchSender, set[AsyncCall]] = {}
         """The running background senders, each with the calls that it has taken and not finished."""
@@ -68,8 +71,6 @@ class AsyncBatchQueue:
         """The sender that will take the next batch, or None if all senders are busy."""
         self._watchdog: object = None
         self.is_overloaded = False
-        self.is_bypassed = False
-        """Whether all calls run separately, because the operation's table has turned out to be distributed."""
 
     def submit(self, call: AsyncCall) -> None:
         """Queue a call. The caller then waits for the call's signal."""
@@ -87,7 +88,7 @@ class AsyncBatchQueue:
     # Senders
 
     def _start_sender(self) -> None:
-        sender = AsyncBatchSender(self._pool, self._operation, self._options, self._finish)
+        sender = AsyncBatchSender(self._pool, self._operation, self._options, self._finish, self._worker_slots)
         try:
             with self._lock:
                 if self._collector is not None or len(self.senders) >= self._max_senders or not self._waiting:
@@ -115,7 +116,8 @@ class AsyncBatchQueue:
         with self._lock:
             taken = [self._waiting.popitem(last=False)[0] for _ in range(min(len(self._waiting), self._max_size))]
             calls = [call for call in taken if not call.is_done]
-            room = MAX_BATCH_SIZE
+            # Several calls for one key need a transaction block, in which Citus does not delegate to a worker.
+            room = MAX_BATCH_SIZE if self._worker_slots is None else 0
             for first in [call for call in calls if call.key is not None and len(self._keys.calls(call.key)) > 1]:
                 followers = self._keys.followers(first, room)
                 room -= len(followers)

@@ -14,13 +14,15 @@ from functools import partial
 from mesh_storage.aio.direct.call import AsyncCall, Outcome, copy_error
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.shards import is_single_server
+from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
+from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.batching.operation import Operation
+from mesh_storage.batching.operation import Batch, Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 
 _LOCK_TIMEOUT_MS = 100
 """How long a batch waits for each lock. The limit is long enough for another process's batch to commit. The limit is
@@ -42,7 +44,10 @@ class AsyncBatchSender:
         operation: Operation,
         options: TransactionOptions,
         finish: Callable[[AsyncBatchSender, list[AsyncCall], Sequence[Outcome | None]], None],
+        worker_slots: AsyncFairSemaphore | None,
     ) -> None:
+        self._worker_slots = worker_slots
+        """If the batches go to a Citus worker, the connections that all batches for this worker may use."""
         self._pool = pool
         self._operation = operation
         self._options = options
@@ -52,8 +57,20 @@ class AsyncBatchSender:
         self._connection: AsyncServerConnection | None = None
         self._connection_lock = threading.Lock()
 
-    async def send(self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int = _LOCK_TIMEOUT_MS) -> None:
+    async def send(self, take: Callable[[], list[AsyncCall]]) -> None:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
+        slots = self._worker_slots
+        if slots is not None and not (slots.try_acquire() or await slots.acquire(self._pool.timeout)):
+            message = f"{self._operation.name} was not sent, because its Citus worker is not responding; see health()"
+            self._fail(take(), UnavailableError(message))
+            return
+        try:
+            await self._send(take, _LOCK_TIMEOUT_MS)
+        finally:
+            if slots is not None:
+                slots.release()
+
+    async def _send(self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int) -> None:
         if not self._pool.listeners.allow_sharing():  # A listener was registered while the calls were queued.
             self._hand_back(take(), "separate")
             return
@@ -103,10 +120,11 @@ class AsyncBatchSender:
             self._connection = None
 
     async def _reason_against(self, transaction: AsyncTransaction, calls: list[AsyncCall]) -> Outcome | None:
-        if calls and calls[0].deadline is not None:  # Give up on an unresponsive server when the last caller does.
+        # Give up on an unresponsive server when the last caller does, unless that could leave leases without a holder.
+        must_finish = self._operation.drains_queue and self._options.autocommit
+        if calls and calls[0].deadline is not None and not must_finish:
             transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
-        # Citus routes a single-row statement to one shard, but a batch to many shards, which is several times slower.
-        if self._operation.is_sharded and not await is_single_server(transaction):
+        if self._operation.is_sharded and await load_shard_map(transaction) and self._worker_slots is None:
             return "sharded"
         return None if self._pool.listeners.allow_sharing() else "separate"
 
@@ -118,14 +136,24 @@ class AsyncBatchSender:
         batch = self._operation.batch([call.item for call in calls])
         if batch is None:
             return ["separate" for _ in calls]
+        if self._worker_slots is not None:
+            batch = await self._convert_for_worker(transaction, batch, wait_ms)
         if batch.needs_transaction:
             transaction.require_transaction()
-        if self._operation.writes and self._operation.waits_for_rows:
+        if self._operation.writes and self._operation.waits_for_rows and self._worker_slots is None:
             transaction.limit_lock_waits(wait_ms)
         rows = await transaction.fetch_all(batch.statement, batch.parameters)
         if batch.follow_up is not None and (follow_up := batch.follow_up(rows)) is not None:
             await transaction.execute(*follow_up)
         return ["separate" if row is None else row for row in batch.split(rows)]
+
+    async def _convert_for_worker(self, transaction: AsyncTransaction, batch: Batch, wait_ms: int) -> Batch:
+        batch = self._operation.convert_for_worker(batch)
+        parameters = {**batch.parameters, "wait_ms": wait_ms}
+        if batch.delivery_numbers:
+            ((numbers,),) = await transaction.fetch_all(DELIVERY_NUMBERS, {"count": batch.delivery_numbers})
+            parameters["numbers"] = numbers
+        return batch._replace(parameters=parameters)
 
     async def _execute_in_rounds(
         self, transaction: AsyncTransaction, calls: list[AsyncCall], wait_ms: int
@@ -181,14 +209,14 @@ class AsyncBatchSender:
             return
         middle = len(calls) // 2
         for half in filter(None, (calls[:middle], calls[middle:])):
-            await self.send(
+            await self._send(
                 partial(self._without_abandoned, half), PROBE_LOCK_TIMEOUT_MS if is_locked else lock_timeout_ms
             )
 
     async def _wait_for_tables(self, calls: list[AsyncCall]) -> None:
         """Wait for any table lock by executing the statement for no rows. Each half would fail on such a lock."""
         batch = self._operation.batch([call.item for call in calls])
-        if batch is None:
+        if batch is None or self._worker_slots is not None:  # Without rows, a worker function locks nothing.
             return
         async with await self._pool.acquire(TransactionOptions()) as transaction:
             try:

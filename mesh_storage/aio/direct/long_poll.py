@@ -7,7 +7,8 @@ from typing import Any
 
 from mesh_storage.aio.direct.call import Target, copy_error
 from mesh_storage.aio.direct.claim import claim_once
-from mesh_storage.aio.direct.delivery_poller import AsyncWaitingClaim, is_transient
+from mesh_storage.aio.direct.delivery_poller import AsyncWaitingClaim
+from mesh_storage.aio.direct.due_query import is_transient
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
@@ -61,7 +62,7 @@ async def long_poll(
             if may_be_due := await _wait_alone(shared, receivers, until, retry_until, failure):
                 continue
             return []
-        polled_at = poller.succeeded_at
+        waiting_since = now()
         waiter = AsyncWaitingClaim(receivers, limit)
         try:
             poller.add(waiter)
@@ -70,7 +71,8 @@ async def long_poll(
             poller.remove(waiter)
         check_open(closed=shared.in_flight.is_closing)
         may_be_due = waiter.is_woken and (failure is None or now() < until)
-        failure = poller.failure or (failure if poller.succeeded_at == polled_at or waiter.is_woken else None)
+        query = poller.find_query(receivers)
+        failure = query.failure or (failure if query.succeeded_at < waiting_since or waiter.is_woken else None)
         if failure is not None and not (may_be_due and is_transient(failure)):
             if not is_transient(failure) or now() >= retry_until:
                 raise copy_error(failure)

@@ -13,15 +13,17 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from mesh_storage.batching.operation import Operation
+from mesh_storage.batching.operation import Batch, Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 from mesh_storage.sync.direct.call import Call, Outcome, copy_error
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.shards import is_single_server
+from mesh_storage.sync.postgres.semaphore import FairSemaphore
+from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.transaction import Transaction
 
 _LOCK_TIMEOUT_MS = 100
@@ -44,7 +46,10 @@ class BatchSender:
         operation: Operation,
         options: TransactionOptions,
         finish: Callable[[BatchSender, list[Call], Sequence[Outcome | None]], None],
+        worker_slots: FairSemaphore | None,
     ) -> None:
+        self._worker_slots = worker_slots
+        """If the batches go to a Citus worker, the connections that all batches for this worker may use."""
         self._pool = pool
         self._operation = operation
         self._options = options
@@ -54,8 +59,20 @@ class BatchSender:
         self._connection: ServerConnection | None = None
         self._connection_lock = threading.Lock()
 
-    def send(self, take: Callable[[], list[Call]], lock_timeout_ms: int = _LOCK_TIMEOUT_MS) -> None:
+    def send(self, take: Callable[[], list[Call]]) -> None:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
+        slots = self._worker_slots
+        if slots is not None and not (slots.try_acquire() or slots.acquire(self._pool.timeout)):
+            message = f"{self._operation.name} was not sent, because its Citus worker is not responding; see health()"
+            self._fail(take(), UnavailableError(message))
+            return
+        try:
+            self._send(take, _LOCK_TIMEOUT_MS)
+        finally:
+            if slots is not None:
+                slots.release()
+
+    def _send(self, take: Callable[[], list[Call]], lock_timeout_ms: int) -> None:
         if not self._pool.listeners.allow_sharing():  # A listener was registered while the calls were queued.
             self._hand_back(take(), "separate")
             return
@@ -105,10 +122,11 @@ class BatchSender:
             self._connection = None
 
     def _reason_against(self, transaction: Transaction, calls: list[Call]) -> Outcome | None:
-        if calls and calls[0].deadline is not None:  # Give up on an unresponsive server when the last caller does.
+        # Give up on an unresponsive server when the last caller does, unless that could leave leases without a holder.
+        must_finish = self._operation.drains_queue and self._options.autocommit
+        if calls and calls[0].deadline is not None and not must_finish:
             transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
-        # Citus routes a single-row statement to one shard, but a batch to many shards, which is several times slower.
-        if self._operation.is_sharded and not is_single_server(transaction):
+        if self._operation.is_sharded and load_shard_map(transaction) and self._worker_slots is None:
             return "sharded"
         return None if self._pool.listeners.allow_sharing() else "separate"
 
@@ -120,14 +138,24 @@ class BatchSender:
         batch = self._operation.batch([call.item for call in calls])
         if batch is None:
             return ["separate" for _ in calls]
+        if self._worker_slots is not None:
+            batch = self._convert_for_worker(transaction, batch, wait_ms)
         if batch.needs_transaction:
             transaction.require_transaction()
-        if self._operation.writes and self._operation.waits_for_rows:
+        if self._operation.writes and self._operation.waits_for_rows and self._worker_slots is None:
             transaction.limit_lock_waits(wait_ms)
         rows = transaction.fetch_all(batch.statement, batch.parameters)
         if batch.follow_up is not None and (follow_up := batch.follow_up(rows)) is not None:
             transaction.execute(*follow_up)
         return ["separate" if row is None else row for row in batch.split(rows)]
+
+    def _convert_for_worker(self, transaction: Transaction, batch: Batch, wait_ms: int) -> Batch:
+        batch = self._operation.convert_for_worker(batch)
+        parameters = {**batch.parameters, "wait_ms": wait_ms}
+        if batch.delivery_numbers:
+            ((numbers,),) = transaction.fetch_all(DELIVERY_NUMBERS, {"count": batch.delivery_numbers})
+            parameters["numbers"] = numbers
+        return batch._replace(parameters=parameters)
 
     def _execute_in_rounds(self, transaction: Transaction, calls: list[Call], wait_ms: int) -> list[Outcome]:
         """Execute the first call for each key, then the second call for each key and so on, in one pipeline."""
@@ -181,12 +209,12 @@ class BatchSender:
             return
         middle = len(calls) // 2
         for half in filter(None, (calls[:middle], calls[middle:])):
-            self.send(partial(self._without_abandoned, half), PROBE_LOCK_TIMEOUT_MS if is_locked else lock_timeout_ms)
+            self._send(partial(self._without_abandoned, half), PROBE_LOCK_TIMEOUT_MS if is_locked else lock_timeout_ms)
 
     def _wait_for_tables(self, calls: list[Call]) -> None:
         """Wait for any table lock by executing the statement for no rows. Each half would fail on such a lock."""
         batch = self._operation.batch([call.item for call in calls])
-        if batch is None:
+        if batch is None or self._worker_slots is not None:  # Without rows, a worker function locks nothing.
             return
         with self._pool.acquire(TransactionOptions()) as transaction:
             try:

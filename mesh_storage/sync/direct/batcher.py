@@ -54,6 +54,8 @@ class Batcher:
         self._lock, self._keys = threading.Lock(), KeyOrder()
         self._alarms = Alarms()
         self._queues: dict[Hashable, BatchQueue] = {}
+        self._worker_slots: dict[int, FairSemaphore] = {}
+        """Limits the batches of each Citus worker, so that an unresponsive worker cannot occupy the whole pool."""
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
         self._bypassing: set[Call] = set()
         """The calls that have bypassed an idle queue. A single-row statement in the caller's own thread or task is
@@ -75,13 +77,15 @@ class Batcher:
         self._pool.check_caller()
         call.deadline = None if options.timeout is None else now() + options.timeout
         call.shared_failure = None
-        kind = (call.operation, options.durability, options.autocommit, call.deadline is None)
-        queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options))
+        is_sharded = self._pool.shard_map is not None and call.operation.is_sharded
+        worker = self._find_worker(call) if is_sharded else None
+        kind = (call.operation, options.durability, options.autocommit, call.deadline is None, worker)
+        queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options, worker))
         if call.state != "running" or call.outcome is not None:  # The previous attempt timed out in its batch.
             self._wait(call)
         elif queue.is_overloaded:
             raise _reject(call)
-        is_batchable = call.item is not None and not queue.is_bypassed and self._pool.listeners.allow_sharing()
+        is_batchable = (worker if is_sharded else call.item) is not None and self._pool.listeners.allow_sharing()
         may_bypass = not queue.senders and not call.is_long_poll
         if call.key is not None and not call.has_key and call.outcome is None:
             call.kind = kind if is_batchable else None
@@ -92,7 +96,7 @@ class Batcher:
                 self._wait_for_key(call)
                 may_bypass = not queue.senders and not self._keys.followers(call, 1)
         if call.outcome is None:
-            if not is_batchable or queue.is_bypassed or (may_bypass and self._may_bypass(call)):
+            if not is_batchable or (may_bypass and not is_sharded and self._may_bypass(call)):
                 return self._fall_back(call, separately) if call.is_long_poll else separately(call, None)
             call.kind = kind
             queue.submit(call)
@@ -101,7 +105,7 @@ class Batcher:
                 self._time_out(call)
         if isinstance(call.outcome, tuple):
             return _result(call, call.outcome)
-        return self._continue_alone(call, queue, separately)
+        return self._continue_alone(call, options, separately)
 
     def leave(self, call: Call, failure: SharedFailure | None) -> None:
         """Forget a call after `call.is_done` was set, and let the next call for its key start."""
@@ -128,6 +132,13 @@ class Batcher:
             type(error)(*error.args, sqlstate=error.sqlstate, retryable=error.retryable), now() - limit
         )
 
+    def _find_worker(self, call: Call) -> int | None:
+        shard_map = self._pool.shard_map
+        if call.item is None or shard_map is None or not shard_map.has_functions:
+            return None
+        shard = call.operation.find_shard(call.item, shard_map)
+        return None if shard is None else shard.worker
+
     def _withdraw(self, call: Call) -> None:
         """End the caller's wait. A call that has been sent stays in its batch."""
         if call.state == "queued":
@@ -151,7 +162,7 @@ class Batcher:
             committed: Committed = "unknown" if call.operation.writes else "no"
             raise StorageTimeoutError("the call exceeded its timeout while its batch was running", committed=committed)
 
-    def _continue_alone(self, call: Call, queue: BatchQueue, separately: Separately) -> Any:
+    def _continue_alone(self, call: Call, options: TransactionOptions, separately: Separately) -> Any:
         """Raise the error of a call's batch, or run a call that the batch has handed back."""
         outcome, call.outcome = call.outcome, None
         if isinstance(outcome, MeshStorageError):
@@ -161,7 +172,11 @@ class Batcher:
                 del outcome  # The error's traceback refers to this frame.
         if outcome == "locked":
             return self._wait_for_row(call, separately)
-        queue.is_bypassed |= outcome == "sharded"
+        if (
+            outcome == "sharded"
+        ):  # The batch has loaded the map of the shards, so the call now finds its worker's queue.
+            remaining = None if call.deadline is None else max(0.001, call.deadline - now())
+            return self.attempt(call, options._replace(timeout=remaining), separately)
         return self._fall_back(call, separately) if call.operation.drains_queue else separately(call, None)
 
     def _fall_back(self, call: Call, separately: Separately) -> Any:
@@ -223,13 +238,18 @@ class Batcher:
         finally:
             waiters.release()
 
-    def _new_queue(self, call: Call, given: TransactionOptions) -> BatchQueue:
+    def _new_queue(self, call: Call, given: TransactionOptions, worker: int | None) -> BatchQueue:
         """Create a queue. Calls with a timeout have a separate queue, whose batches end with their last deadline."""
         writes = call.operation.writes
-        # In autocommit mode, a claim that is given up at its deadline could leave leases that no caller holds.
-        autocommit = writes and given.autocommit and (given.timeout is None or not call.operation.drains_queue)
+        # In autocommit mode, a claim that is given up at its deadline could leave leases that no caller holds. Citus
+        # delegates only in autocommit mode, so a worker's batch outlives its callers' deadlines instead.
+        may_leak = given.timeout is not None and call.operation.drains_queue and worker is None
+        autocommit = writes and given.autocommit and not may_leak
+        slots = None
+        if worker is not None:
+            slots = self._worker_slots.setdefault(worker, FairSemaphore(max(1, self._pool.size // 3)))
         options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
-        return BatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight)
+        return BatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, slots)
 
 
 def max_bypassing(pool_size: int) -> int:

@@ -14,7 +14,8 @@ from mesh_storage.postgres.connect.client_timeouts import check_open
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.direct.call import Target, copy_error
 from mesh_storage.sync.direct.claim import claim_once
-from mesh_storage.sync.direct.delivery_poller import WaitingClaim, is_transient
+from mesh_storage.sync.direct.delivery_poller import WaitingClaim
+from mesh_storage.sync.direct.due_query import is_transient
 from mesh_storage.sync.direct.executor import CallExecutor
 from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.repositories.consumer_queue import ConsumerQueue
@@ -63,7 +64,7 @@ def long_poll(
             if may_be_due := _wait_alone(shared, receivers, until, retry_until, failure):
                 continue
             return []
-        polled_at = poller.succeeded_at
+        waiting_since = now()
         waiter = WaitingClaim(receivers, limit)
         try:
             poller.add(waiter)
@@ -72,7 +73,8 @@ def long_poll(
             poller.remove(waiter)
         check_open(closed=shared.in_flight.is_closing)
         may_be_due = waiter.is_woken and (failure is None or now() < until)
-        failure = poller.failure or (failure if poller.succeeded_at == polled_at or waiter.is_woken else None)
+        query = poller.find_query(receivers)
+        failure = query.failure or (failure if query.succeeded_at < waiting_since or waiter.is_woken else None)
         if failure is not None and not (may_be_due and is_transient(failure)):
             if not is_transient(failure) or now() >= retry_until:
                 raise copy_error(failure)

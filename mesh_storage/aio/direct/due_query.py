@@ -1,0 +1,120 @@
+"""Ask one server which receivers have due deliveries. In a distributed database, each worker has its own query."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Collection, Mapping
+from datetime import timedelta
+
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.shards import load_shard_map
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.errors import MeshStorageError, StorageTimeoutError
+from mesh_storage.messaging.due_cursor import MAX_NAMES, POLL, DueCursor
+from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER
+from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.sharding import worker_calls
+from mesh_storage.sharding.shard_map import ShardMap
+from mesh_storage.tables.pagination import MAX_ROWS
+from mesh_storage.util import clock
+
+logger = logging.getLogger("mesh_storage")
+
+_TIMEOUT_S = 2.0
+_CLOCK_SKEW = timedelta(seconds=0.5)
+"""How far the coordinator's clock, which dates some deliveries, may be behind a worker's clock."""
+_OPTIONS = TransactionOptions(read_only=True)
+
+
+class AsyncDueQuery:
+    """A repeated query, its position and its latest outcome. `lock` protects `waiting` and `unchecked`."""
+
+    def __init__(
+        self, pool: AsyncPool, lock: threading.Lock, waiting: Collection[str], anchor: str | None = None
+    ) -> None:
+        self._pool = pool
+        self._lock = lock
+        self._waiting = waiting
+        self._anchor = anchor
+        """A receiver on the worker to poll, or None for the server that the pool connects to."""
+        self._cursor = DueCursor(timedelta(0) if anchor is None else _CLOCK_SKEW)
+        self._has_failed = False
+        self.unchecked: dict[str, None] = {}
+        """The receivers that the next query looks up by name."""
+        self.failure: MeshStorageError | None = None
+        """A permanent error, or a transient error that has occurred twice in a row."""
+        self.succeeded_at = -math.inf
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether repeating the query is pointless."""
+        return self.failure is not None and not is_transient(self.failure)
+
+    async def run(self) -> Mapping[str, int]:
+        """Return receivers that have due deliveries, each with a lower bound on the number of those deliveries."""
+        try:
+            async with await self._pool.acquire(_OPTIONS) as transaction:
+                transaction.connection.deadline = clock.now() + _TIMEOUT_S
+                due = await self._fetch(transaction)
+        except MeshStorageError as error:
+            logger.debug("delivery poll failed", exc_info=error)
+            self.failure = error if self._has_failed or not is_transient(error) else None
+            self._has_failed = True
+            return {}
+        self.failure = None
+        self.succeeded_at = clock.now()
+        self._has_failed = False
+        return due
+
+    async def _fetch(self, transaction: AsyncTransaction) -> Mapping[str, int]:
+        shard_map = await load_shard_map(transaction) or self._pool.shard_map
+        if shard_map is not None and self._anchor is None:
+            return {}  # A coordinator only provides the map of the shards.
+        names = self._take_unchecked(shard_map)
+        try:
+            if shard_map is not None:
+                return await self._fetch_from_worker(transaction, shard_map, names)
+            (row,) = await transaction.fetch_all(POLL, self._cursor.parameters(names))
+        except MeshStorageError:
+            with self._lock:
+                self.unchecked.update({name: None for name in names if name in self._waiting})
+            raise
+        return self._cursor.advance(row)
+
+    async def _fetch_from_worker(
+        self, transaction: AsyncTransaction, shard_map: ShardMap, names: list[str]
+    ) -> Mapping[str, int]:
+        if shard_map.has_functions:
+            parameters = {**self._cursor.parameters(names), "anchor": self._anchor, "limit": MAX_NAMES}
+            if row := await transaction.fetch_one(worker_calls.POLL, parameters):
+                return self._cursor.advance(row)
+        # The cursor needs the worker's snapshot, which a query through the coordinator cannot see.
+        receivers = self._list_waiting(shard_map)
+        rows = await transaction.fetch_all(DUE_BY_RECEIVER, {"receiver": receivers, "limit": MAX_ROWS})
+        return {row[0]: row[1] for row in rows}
+
+    def _take_unchecked(self, shard_map: ShardMap | None) -> list[str]:
+        skipped = self._list_waiting(shard_map) if self._cursor.has_gap else []
+        self._cursor.has_gap = False
+        with self._lock:
+            self.unchecked.update(dict.fromkeys(skipped))
+            # Sending thousands of names to a failed worker would take time from the other workers' calls.
+            if self._has_failed and shard_map is not None:
+                return []
+            names = [*self.unchecked]
+            self.unchecked = dict.fromkeys(names[MAX_NAMES:])
+            return names[:MAX_NAMES]
+
+    def _list_waiting(self, shard_map: ShardMap | None) -> list[str]:
+        with self._lock:
+            names = [*self._waiting]
+        if shard_map is None or self._anchor is None:
+            return names
+        return shard_map.receivers.group(names).get(shard_map.receivers.find(self._anchor).worker, [])
+
+
+def is_transient(error: MeshStorageError) -> bool:
+    """Return whether a long poll keeps waiting after an error."""
+    return error.retryable or isinstance(error, StorageTimeoutError)

@@ -1,0 +1,65 @@
+"""Calls of the functions that run a batch or a poll on one Citus worker. alembic/sql/0032.sql defines them.
+
+Each call returns the same columns as the statement that it replaces on a single server. Outside a transaction block,
+Citus delegates it to the worker of the name `anchor`. Inside one, the coordinator sends the rows one by one.
+"""
+
+from __future__ import annotations
+
+from mesh_storage.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage.postgres.statement import Statement
+
+
+def _call(function: str, *, writes: bool = True, **types: str) -> Statement:
+    arguments = "".join(f", :{name}" for name in types)
+    # Citus delegates a call only if its arguments are constants, so the arrays must not be wrapped in subqueries.
+    sql = f"SELECT * FROM {function}(:anchor{arguments})"
+    statement = Statement(sql, planned_by_length=True, anchor="text", **types)
+    statement.writes = writes
+    return statement
+
+
+PUT_STATES = _call("mesh_worker_put_states", wait_ms="integer", key="text[]", value="text[]")
+MERGE_STATES = _call("mesh_worker_merge_states", wait_ms="integer", key="text[]", value="text[]")
+GET_STATES = Statement(
+    f"SELECT {NODE_STATES.columns} FROM mesh_node_state WHERE node_id = ANY(:key)", planned_by_length=True, key="text[]"
+)
+DELIVERY_NUMBERS = Statement("SELECT mesh_delivery_numbers(:count)", count="integer")
+SEND = _call(
+    "mesh_worker_send",
+    wait_ms="integer",
+    id="text[]",
+    from_node="text[]",
+    to_node="text[]",
+    content="bytea[]",
+    timestamp="bigint[]",
+    delay="interval[]",
+    expires="interval[]",
+    key="text[]",
+    position="integer[]",
+    numbers="bigint[]",
+)
+CLAIM = _call(
+    "mesh_worker_claim",
+    receiver="text[]",
+    count="integer[]",
+    lease="interval[]",
+    attempts="bigint[]",
+    largest="integer",
+)
+ACK = _call("mesh_worker_ack", wait_ms="integer", receiver="text[]", message_id="text[]", token="bigint[]")  # noqa: S106
+RECORD_RESULTS = Statement(
+    """
+    INSERT INTO mesh_outcomes (receiver, message_id, token, result, state, settled_at)
+    SELECT *, 'done', statement_timestamp() FROM unnest(:receiver, :message_id, :token, :content)
+        AS given (receiver, message_id, token, content)
+    ON CONFLICT (message_id, receiver) DO UPDATE SET
+        token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
+    """,
+    receiver="text[]",
+    message_id="text[]",
+    token="bigint[]",  # noqa: S106
+    content="bytea[]",
+)
+POLL = _call("mesh_worker_poll", writes=False, floor="timestamptz", receiver="text[]", limit="integer")
+"""Returns no row if Citus could not delegate the call."""
