@@ -90,7 +90,7 @@ def server(programs: Path) -> Generator[str]:
             )
         try:
             deadline = time.monotonic() + 60
-            while not _is_ready(data):
+            while not is_ready(data):
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise SystemExit(f"the server did not start: {(home / 'log').read_text()}")
                 time.sleep(0.05)
@@ -106,7 +106,7 @@ def server(programs: Path) -> Generator[str]:
         shutil.rmtree(home, ignore_errors=True)
 
 
-def _is_ready(data: Path) -> bool:
+def is_ready(data: Path) -> bool:
     """Return whether postmaster.pid reports that the server is ready (see utils/pidfile.h in the PostgreSQL source)."""
     try:
         return (data / "postmaster.pid").read_text().split("\n")[7:8] == ["ready   "]
