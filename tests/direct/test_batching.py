@@ -34,7 +34,7 @@ mesh_storage_url = reusable_database.mesh_storage_url
 open_storage = both_apis.open_storage
 always_batched = batches.always_batched
 
-pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]  # Citus has no batches across shards.
+pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]
 
 
 @pytest.fixture

@@ -92,7 +92,7 @@ TABLES = {
         round(extract(epoch FROM expires_at - now()) / 3600)""",
     "mesh_outcomes": "message_id, receiver, state, result",
     "mesh_delivery_lanes": "receiver, key",
-    "mesh_messages": "id, from_node, to_node, content, least(timestamp, 9), queued",
+    "mesh_messages": "id, to_node, from_node, content, least(timestamp, 9), queued",
 }
 
 
@@ -126,8 +126,14 @@ def described(outcome: Any) -> Any:
 @pytest.mark.one_server
 @pytest.mark.usefixtures("always_batched")
 def test_batched_calls_are_equivalent_to_unbatched_calls(
-    open_storage, mesh_storage_url: str, mesh_storage_databases: Databases, raw
+    open_storage, mesh_storage_url: str, mesh_storage_databases: Databases
 ) -> None:
+    with mesh_storage_databases.fresh() as url:
+        compare(open_storage, mesh_storage_url, url)
+
+
+def compare(open_storage, batched_url, unbatched_url, *, is_distributed=False):
+    """Make the same calls in two databases."""
     numbers = count()
 
     class Machine(RuleBasedStateMachine):
@@ -136,10 +142,13 @@ def test_batched_calls_are_equivalent_to_unbatched_calls(
             self.claims = []
             """Pairs of the same claim in the batched and the unbatched database."""
             for connection in (raw, reference):
-                connection.execute("; ".join(f"DELETE FROM {table}" for table in TABLES))
+                for table in TABLES:
+                    connection.execute(f"DELETE FROM {table}")
 
         @rule(calls=st.lists(WRITES, min_size=2, max_size=20) | KEYED_SENDS | st.lists(READS, min_size=2, max_size=12))
         def run_concurrently(self, calls: list[Any]) -> None:
+            if is_distributed:  # There, these reads return any one of the messages that share an id.
+                calls = [each for each in calls if each[0] not in ("messages.get", "messages.find")]
             expected = [attempt(bound(unbatched, *each)) for each in calls]
             actual = outcomes(storage, [bound(storage, *each) for each in calls])
             assert [*map(described, actual)] == [*map(described, expected)]
@@ -153,7 +162,11 @@ def test_batched_calls_are_equivalent_to_unbatched_calls(
         def broadcast(self, key, expires):
             name = f"broadcast-{next(numbers)}"
             for side in (storage, unbatched):
-                side.messages.send(message(name), receivers=DEVICES, key=key, expires=expires)
+                if is_distributed:
+                    for device in DEVICES:
+                        side.messages.send(message(name, device), key=key, expires=expires)
+                else:
+                    side.messages.send(message(name), receivers=DEVICES, key=key, expires=expires)
 
         @initialize()
         def fill_queues(self):
@@ -187,10 +200,10 @@ def test_batched_calls_are_equivalent_to_unbatched_calls(
                 assert raw.execute(query).fetchall() == reference.execute(query).fetchall(), table
 
     with (
-        mesh_storage_databases.fresh() as url,
-        opened(url, auto_batch=False) as unbatched,
-        psycopg.connect(url, autocommit=True) as reference,
-        open_storage(mesh_storage_url, pool_size=2) as storage,
+        psycopg.connect(batched_url, autocommit=True) as raw,
+        opened(unbatched_url, auto_batch=False) as unbatched,
+        psycopg.connect(unbatched_url, autocommit=True) as reference,
+        open_storage(batched_url, pool_size=2) as storage,
     ):
         quick = settings(
             derandomize=True,
