@@ -176,7 +176,8 @@ def _repair(_options: argparse.Namespace, server: Server) -> Answer:
 def _distribute(options: argparse.Namespace, server: Server) -> Answer:
     planned = distribution.distribute_server(server, apply=False)
     fields = {"applied": not options.dry_run, **asdict(planned)}
-    parts = {"changes": planned.changes, "lacking": planned.lacking, "statements": planned.statements}
+    statements = tuple(map(distribution.summarize, planned.statements))
+    parts = {"changes": planned.changes, "lacking": planned.lacking, "statements": statements}
     text = "\n".join(f"{name}:\n" + "".join(f"  {each}\n" for each in part) for name, part in parts.items() if part)
     text = text.rstrip() or "nothing is left to do"
     if options.dry_run:

@@ -11,7 +11,7 @@ from mesh_storage.errors import ConfigurationError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
-from mesh_storage.schema.migrations import runner
+from mesh_storage.schema.migrations import frozen_sql, runner
 from mesh_storage.schema.sql_helpers import execute, quoted, translated, value
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -40,6 +40,7 @@ _STEPS = (
     tuple(library_triggers.functions()),
     *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
     (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
+    (library_triggers.trigger_of_shared_names(),),
     (app_triggers.REPAIR,),
     # Invalidate the watch cursors last, after all writes that bypassed the change log have committed. The earlier steps
     # waited for those writes when they locked each table.
@@ -72,8 +73,9 @@ def repair(url: str | None = None) -> tuple[str, ...]:
     """Repair sequences, triggers and watch cursors after rows were loaded by any means other than `restore`.
 
     The sequences for row versions, fencing tokens and delivery order are advanced past every value used so far. Missing
-    or disabled triggers are recreated. Watchers and caches are made to reload, because some changes may be missing from
-    the change log. Nothing else is changed, so a repair is safe to run at any time.
+    or disabled triggers are recreated, as are the worker functions of a distributed database. Watchers and caches are
+    made to reload, because some changes may be missing from the change log. Nothing else is changed, so a repair is
+    safe to run at any time.
 
     Connect as the table owner. If `url` is omitted, the settings are read from the environment. A repair uses the same
     timeouts as a migration.
@@ -104,7 +106,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
         try:
             execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")
             broken = tuple(value(connection, f"SELECT {BROKEN}"))
-            for step in _STEPS:
+            for step in (*_STEPS, tuple(frozen_sql.read(frozen_sql.WORKER_FUNCTIONS, "upgrade"))):
                 runner.retry_while_locked(functools.partial(carry_out, step))
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(

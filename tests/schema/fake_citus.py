@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from tests.support.schema_helpers import Connection
 
-_STEP = re.compile(r"(?:CREATE|ALTER|DROP|SELECT (?:create_|citus_|truncate_))")
+_STEP = re.compile(r"(?:-- |SET LOCAL search_path|CREATE|ALTER|DROP|SELECT (?:create_|citus_|truncate_))")
 _MADE = re.compile(r"SELECT (create_distributed_table|citus_add_local|truncate_local)\w*\('\"public\".\"(\w+)\"'")
 _LIMITS = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout")
 
@@ -32,7 +32,7 @@ class Citus:
 
     @property
     def done(self) -> list[str]:
-        return list(self.limits)
+        return [query for query in self.asked if _STEP.match(query)]
 
     def answer(self, query: str) -> str | None:
         """Return an equivalent query for plain PostgreSQL, or None if the query can run unchanged."""
@@ -45,6 +45,8 @@ class Citus:
             "'output_plugin_libraries'": [*self.parameters.items()],
             "pg_relation_size": ["(0)"],
         }
+        if query.startswith("-- create the worker functions"):
+            return "CREATE FUNCTION mesh_worker_poll() RETURNS int RETURN 1"
         if query.startswith("SELECT FROM pg_extension"):
             return "SELECT"
         for part, rows in answers.items():

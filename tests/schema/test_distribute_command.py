@@ -61,6 +61,9 @@ def test_distribute_reports_missing_citus_extension_and_changes_nothing(
     assert all(f"  {each}\n" in said for each in distribution.CHANGES)
     assert LACKING_HERE in said
     assert planned.statements[0] in said
+    assert "  -- create the worker functions" in said
+    assert "mesh_worker_poll" in planned.statements[-1]
+    assert "$do$" not in said
     with pytest.raises(ConfigurationError, match=LACKING_HERE):
         schema.distribute(mesh_storage_url)
     assert main(["distribute", "--url", mesh_storage_url]) == Exit.CONFIGURATION

@@ -58,6 +58,7 @@ def test_upgrade_names_the_objects_that_need_the_global_constraint(mesh_storage_
 
 
 def test_upgrade_removes_the_indexes_of_an_interrupted_downgrade(mesh_storage_url):
+    schema.downgrade("0030", mesh_storage_url)
     execute(
         mesh_storage_url,
         "CREATE UNIQUE INDEX nodes_node_name_downgrade_idx ON nodes (node_name)",

@@ -13,14 +13,23 @@ from mesh_storage.errors import ConfigurationError, ConflictError, translate
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
 from mesh_storage.schema.distribution import plan, preflight
-from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog
+from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog, summarize
 from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import Driver, column, execute, literals, numbers, translated, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.util.redaction import as_secret
 
-__all__ = ["CHANGES", "COLUMNS", "LOCAL", "SEQUENTIAL", "Distribution", "check_on_one_server", "distribute"]
+__all__ = [
+    "CHANGES",
+    "COLUMNS",
+    "LOCAL",
+    "SEQUENTIAL",
+    "Distribution",
+    "check_on_one_server",
+    "distribute",
+    "summarize",
+]
 
 logger = logging.getLogger("mesh_storage")
 
@@ -107,7 +116,7 @@ def distribute_server(server: Server, *, apply: bool) -> Distribution:
         if apply:
             _raise_if_any(lacking)
             for step in steps:
-                logger.info("distributing", extra={"event": "distribute", "statement": step[-1]})
+                logger.info("distributing", extra={"event": "distribute", "statement": summarize(step[-1])})
                 _run_step(connection, step, catalog)
         return Distribution(steps, lacking, CHANGES)
 
@@ -158,6 +167,6 @@ def _run_step(connection: Driver, step: tuple[str, ...], catalog: Catalog) -> No
         failure = translate(error)
         detail = f" ({error.diag.message_detail})" if error.diag.message_detail else ""
         raise type(failure)(
-            f"{statement}: {failure}{detail}. Fix the cause, then run distribute again to resume",
+            f"{summarize(statement)}: {failure}{detail}. Fix the cause, then run distribute again to resume",
             sqlstate=failure.sqlstate,
         ) from error

@@ -6,8 +6,16 @@ from collections.abc import Iterable, Mapping
 
 from mesh_storage.models import table_names
 from mesh_storage.schema import table_lookup
+from mesh_storage.schema.migrations import frozen_sql
 from mesh_storage.schema.sql_helpers import Driver, literals, quoted, rows, value
-from mesh_storage.schema.triggers.library_tables import DELIVERIES, NODE_STATES, OF_NODE_STATES, SEQ_TRIGGER
+from mesh_storage.schema.triggers.library_tables import (
+    DELIVERIES,
+    NAME_TRIGGER,
+    NODE_STATES,
+    OF_NODE_STATES,
+    SEQ_TRIGGER,
+    trigger_of_shared_names,
+)
 
 MESSAGES, LANES = "mesh_messages", "mesh_delivery_lanes"
 COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
@@ -47,6 +55,7 @@ _ID_INDEX = "mesh_messages_id_idx"
 _INDEXES = """
     SELECT relname, indisvalid FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid WHERE indrelid = {}::oid
 """
+_HAS_NAME_TRIGGER = f"SELECT FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND tgname = '{NAME_TRIGGER}'"
 
 
 class Catalog:
@@ -87,6 +96,8 @@ def methods_of(connection: Driver) -> dict[int, str] | None:
 def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     """Yield the remaining steps in order. Each step is a tuple of statements that run in one transaction."""
     yield from _keys(catalog)
+    if not rows(catalog.connection, _HAS_NAME_TRIGGER, catalog.name("nodes")):
+        yield _script(catalog, f"create the trigger {NAME_TRIGGER}", trigger_of_shared_names())
     if not catalog.is_sequential:
         yield (catalog.make_sequential,)
     for table in LOCAL:
@@ -97,6 +108,14 @@ def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
         # After a table is distributed, its original rows remain on the coordinator and must be truncated.
         if table in catalog.left or value(catalog.connection, f"SELECT pg_relation_size({catalog.oids[table]}::oid)"):
             yield (f"SELECT truncate_local_data_after_distributing_table({literals(catalog.name(table))})",)
+    if not value(catalog.connection, "SELECT to_regproc(%s)", catalog.name("mesh_worker_poll")):
+        title = f"create the worker functions of revision {frozen_sql.WORKER_FUNCTIONS}"
+        yield _script(catalog, title, *frozen_sql.read(frozen_sql.WORKER_FUNCTIONS, "upgrade"))
+
+
+def summarize(statement: str) -> str:
+    """Return a statement for display. A long script is represented by the comment in its first line."""
+    return statement.partition("\n")[0] if statement.startswith("--") else statement
 
 
 def swaps_key(step: tuple[str, ...]) -> bool:
@@ -107,6 +126,12 @@ def swaps_key(step: tuple[str, ...]) -> bool:
 def is_non_blocking(step: tuple[str, ...]) -> bool:
     """Return whether a step can wait for its locks without blocking other sessions."""
     return " INDEX CONCURRENTLY " in step[0]
+
+
+def _script(catalog: Catalog, title: str, *blocks: str) -> tuple[str, ...]:
+    """Return a step that runs DO blocks in the library's schema."""
+    titled = (f"-- {title}\n{block.strip()}" for block in blocks)
+    return (f"SET LOCAL search_path TO {quoted(catalog.namespace)}", *titled)
 
 
 def _keys(catalog: Catalog) -> Iterable[tuple[str, ...]]:

@@ -19,8 +19,7 @@ from typing import Any
 import sqlalchemy.exc
 from alembic import op
 
-from mesh_storage.schema.deploy import script_location
-from mesh_storage.schema.migrations import lock_timeouts, runner
+from mesh_storage.schema.migrations import frozen_sql, lock_timeouts, runner
 from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
 from mesh_storage.schema.privileges.auto_grant import granted_by_upgrade
 from mesh_storage.schema.sql_helpers import column, execute, oid_of, rows
@@ -74,10 +73,8 @@ _OTHER_TRANSACTIONS = """
 
 def run_frozen(revision: str, part: str) -> None:
     """Execute one named part of a revision's file in alembic/sql, which holds the triggers as of that revision."""
-    _, *statements = (script_location() / "sql" / f"{revision}.sql").read_text(encoding="utf-8").split("\n-- part: ")
-    for name, _, statement in (each.partition("\n") for each in statements):
-        if name == part:
-            op.execute(statement)
+    for statement in frozen_sql.read(revision, part):
+        op.execute(statement)
 
 
 def _query(query: str, *parameters: object) -> list[Any]:

@@ -24,6 +24,15 @@ from mesh_storage.models.table_names import EPOCH, LOG
 DELIVERIES, NODE_STATES = "mesh_deliveries", "mesh_node_state"
 DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"
 SEQ_TRIGGER = "mesh_deliveries_seq"
+NAME_TRIGGER = "nodes_ambiguous_state"
+"""The trigger on `nodes` that only a distributed database has."""
+_WRITER_DELETES = "mesh_storage.writer_deletes_state"
+# Any role can change the setting, so it counts only where the trigger overwrites it. Citus appends a shard ID to the
+# trigger's name.
+_DELETED_BY_WRITER = (
+    f"current_setting('{_WRITER_DELETES}', true) = 'true' "
+    f"AND EXISTS (SELECT FROM pg_trigger WHERE tgrelid = TG_RELID AND starts_with(tgname, '{NAME_TRIGGER}'))"
+)
 SEQUENCE = "mesh_version_seq"
 SINCE = "0010"
 """The revision that creates the change log and the triggers."""
@@ -287,7 +296,7 @@ def _log(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
     An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
-    table. The function for `nodes` also runs `_DELETE_AMBIGUOUS_STATE`.
+    table. The function for `nodes` also runs `_delete_ambiguous_state`.
     """
     aggregate, key = WATCHED[table]
     draw, insert = _draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
@@ -309,17 +318,20 @@ def _log(table: str) -> str:
             IF TG_OP {_EQUALS} 'INSERT' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.version {_EQUALS} NEW.version THEN
                 {insert} (NEW.version, '{aggregate}', NEW.{key});
             END IF;
-            {touched}{_DELETE_AMBIGUOUS_STATE if table == "nodes" else ""}
+            {touched}{_delete_ambiguous_state(unless=_DELETED_BY_WRITER) if table == "nodes" else ""}
             RETURN NULL;
         """,
     )
 
 
-# When a node gives up a name that another node also has, the state under that name would pass to the other node. The
-# state is kept only if it was stored after the other node's last change and before this node existed. A subscriber
-# receives the publisher's deletion instead. This code is part of an existing function, because the backups of the
-# previous release support only the triggers that it knows.
-_DELETE_AMBIGUOUS_STATE = f"""
+def _delete_ambiguous_state(*, unless: str = "false") -> str:
+    """Return PL/pgSQL that keeps a state from passing to another node, when a node gives up a name that both have.
+
+    The state is kept only if it was stored after the other node's last change and before this node existed. A
+    subscriber receives the publisher's deletion instead. On a single server, this code is part of an existing function,
+    because the backups of the previous release support only the triggers that it knows.
+    """
+    return f"""
             IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.node_name {_EQUALS} NEW.node_name THEN
                 DECLARE namesakes bigint; since timestamptz;
                 BEGIN
@@ -328,12 +340,44 @@ _DELETE_AMBIGUOUS_STATE = f"""
                     IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
                         AND NOT EXISTS (SELECT FROM {{schema}}.nodes WHERE node_id {_EQUALS} OLD.node_name::text)
                     THEN
+                        IF {unless} THEN RETURN NULL; END IF;
                         DELETE FROM {{schema}}.{NODE_STATES} WHERE node_id {_EQUALS} OLD.node_name
                         AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
                     END IF;
                 END;
             END IF;
 """
+
+
+def trigger_of_shared_names() -> str:
+    """Return the statement that makes a distributed database delete an ambiguous state as the writing role.
+
+    Citus rejects a transaction in which two roles write to the same shard, so `nodes_log`, which runs as its owner,
+    must not delete the state for a service. This trigger fires first, because triggers fire in name order. It leaves
+    the deletion to `nodes_log` only if the writing role lacks a privilege, or is subject to row-level security.
+    """
+    body = f"""
+        DECLARE
+            nodes regclass := quote_ident(TG_TABLE_SCHEMA) || '.nodes';
+            states regclass := quote_ident(TG_TABLE_SCHEMA) || '.{NODE_STATES}';
+            is_allowed boolean := has_table_privilege(nodes, 'SELECT') AND NOT row_security_active(nodes)
+                AND has_table_privilege(states, 'SELECT') AND has_table_privilege(states, 'DELETE')
+                AND NOT row_security_active(states);
+        BEGIN
+            PERFORM set_config('{_WRITER_DELETES}', is_allowed::text, true);
+            IF NOT is_allowed THEN RETURN NULL; END IF;{_delete_ambiguous_state().format(schema="%1$I")}
+            RETURN NULL;
+        END
+    """
+    return f"""
+        DO $do$ BEGIN
+            IF NOT {DISTRIBUTED} THEN RETURN; END IF;
+            EXECUTE 'CREATE OR REPLACE FUNCTION mesh_ambiguous_state() RETURNS trigger LANGUAGE plpgsql '
+                'SET search_path = pg_catalog, pg_temp AS '::text
+                || pg_catalog.quote_literal(pg_catalog.format($body${body}$body$, pg_catalog.current_schema()));
+            EXECUTE '{_trigger(NAME_TRIGGER, "AFTER DELETE OR UPDATE ON nodes", "ROW", "mesh_ambiguous_state")}';
+        END $do$
+    """
 
 
 def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None) -> str:
