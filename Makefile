@@ -8,7 +8,7 @@ LOCK_VENV := $(VENV)-lock
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo service test test-slow test-all coverage test-versions test-matrix chaos mutants lint format types schema docs generate sync bench check migrate revision lock clean
+.PHONY: help install demo service test test-slow test-all coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs generate sync bench check migrate revision lock clean
 
 help: ## List the available targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
@@ -74,6 +74,9 @@ SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors kv leases mes
 
 test-matrix: install ## Run the server-dependent tests on PostgreSQL 15, 16 and 18, where installed; QUICK=1 skips slow tests
 	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
+
+test-citus: install ## Run the Citus tests on a temporary cluster with two workers, or on the cluster at CITUS_URL
+	$(BIN)/python -m tools.test_citus $(T)
 
 chaos: install ## Inject server and session faults under load (default: 600 seconds): make chaos SECONDS=3600
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest --capture=no --show-capture=no tests/chaos

@@ -40,6 +40,7 @@ nav:
       - PgBouncer: pgbouncer.md
       - Scaling: scaling.md
       - Citus: citus.md
+      - Shards per call: citus-shards.md
       - Logging: logging.md
       - Telemetry: telemetry.md
       - Bundled server: bundled-server.md

@@ -17,9 +17,11 @@ import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.postgres.connect import libpq_env
+from tests.citus.cluster import HAS_CLUSTER, Cluster
 from tests.support import roles
 from tests.support.redis_server import RedisServer, redis_server
 from tests.support.reusable_database import EmptiedDatabase
+from tools.citus_cluster import local_cluster
 from tools.test_matrix import find
 
 if TYPE_CHECKING:  # This module is loaded as a plugin below, so that its assertions are rewritten.
@@ -30,6 +32,8 @@ KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
 pytest.register_assert_rewrite("tests.support.both_apis", "tests.support.helpers")
 pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
+if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1" and HAS_CLUSTER:
+    pytest_plugins.append("tests.citus.distributed_databases")
 
 
 def pytest_configure() -> None:
@@ -116,6 +120,16 @@ def unchanged_url(mesh_storage_databases: Databases, service: roles.Service) -> 
     with mesh_storage_databases.fresh() as url:
         service.url(url)
         yield url
+
+
+@pytest.fixture(scope="session")
+def new_cluster():
+    """Yield a function whose result is a context manager for a `Cluster` with an empty Citus database."""
+    if url := os.environ.get("CITUS_URL"):
+        yield lambda: Cluster(url, {}).created()
+    else:
+        with local_cluster(parameters={"fsync": "off"}) as local:
+            yield lambda: Cluster(local.url, {worker.address: worker for worker in local.workers}).created()
 
 
 @pytest.fixture

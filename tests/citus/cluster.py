@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
@@ -13,7 +14,8 @@ from sqlalchemy import make_url
 from mesh_storage import Message, schema
 from tools.citus_cluster import Address, LocalServer, citus_database, list_servers, url_on
 
-SHARDS = 4
+HAS_CLUSTER = bool(os.environ.get("CITUS_URL") or os.environ.get("CITUS_BIN"))
+SHARDS_PER_WORKER = 2
 _NAME_ON = """
     SELECT name FROM unnest(%s::varchar[]) AS name
     JOIN pg_dist_shard_placement ON shardid = get_shard_id_for_distribution_column(%s, name)
@@ -44,7 +46,7 @@ class Cluster:
         self.service = f"{self.name}_service"
         self.servers = list_servers(url)
         self.coordinator, *self.workers = self.servers
-        self._admin_url = url
+        self.admin_url = url
         self._local = local
         self._roles: list[str] = []
 
@@ -52,11 +54,11 @@ class Cluster:
     def created(self) -> Generator[Cluster]:
         """Create the empty database and its roles for the duration of the block."""
         try:
-            with citus_database(self._admin_url, self.name) as url:
+            with citus_database(self.admin_url, self.name) as url:
                 self.create_role("migrator")
                 self.create_role("service")
                 sql(url, f"GRANT CREATE ON SCHEMA public TO {self.migrator}")
-                sql(url, f"ALTER DATABASE {self.name} SET citus.shard_count = {SHARDS}")
+                sql(url, f"ALTER DATABASE {self.name} SET citus.shard_count = {SHARDS_PER_WORKER * len(self.workers)}")
                 sql(url, f"ALTER DATABASE {self.name} SET citus.multi_shard_modify_mode = 'sequential'")
                 yield self
         finally:
@@ -81,12 +83,12 @@ class Cluster:
 
     def url(self, server: Address | None = None, **parts) -> str:
         """Return the database's URL, by default for a superuser on the coordinator."""
-        url = make_url(url_on(self._admin_url, server or self.coordinator))
+        url = make_url(url_on(self.admin_url, server or self.coordinator))
         return url.set(**{"database": self.name} | parts).render_as_string(hide_password=False)
 
     def administer(self, server: Address, statement: str, *parameters) -> None:
         """Run a statement on a server, from outside the test database."""
-        sql(url_on(self._admin_url, server), statement, *parameters)
+        sql(url_on(self.admin_url, server), statement, *parameters)
 
     def receiver_on(self, worker: Address) -> str:
         """Return a new receiver name whose messages are stored on this worker."""

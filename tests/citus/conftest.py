@@ -5,26 +5,19 @@ If neither variable is set, the tests in this directory are not collected.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
 from mesh_storage import MeshStorage
-from tests.citus.cluster import Cluster
-from tools.citus_cluster import local_cluster
+from tests.citus.cluster import HAS_CLUSTER, Cluster
 
-collect_ignore_glob = [] if os.environ.get("CITUS_URL") or os.environ.get("CITUS_BIN") else ["test_*.py"]
+collect_ignore_glob = [] if HAS_CLUSTER else ["test_*.py"]
 
 
-@pytest.fixture(scope="session")
-def new_cluster():
-    """Yield a function whose result is a context manager for a `Cluster` with an empty database."""
-    if url := os.environ.get("CITUS_URL"):
-        yield lambda: Cluster(url, {}).created()
-    else:
-        with local_cluster(parameters={"fsync": "off"}) as local:
-            yield lambda: Cluster(local.url, {worker.address: worker for worker in local.workers}).created()
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let `-k real_cluster` select the tests in this directory."""
+    item.extra_keyword_matches.add("real_cluster")
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,114 @@
+"""Run each call in docs/citus-shards.md, and ask the workers whether it contacted them."""
+
+import re
+from collections.abc import Iterator
+from contextlib import nullcontext
+
+import pytest
+
+from mesh_storage import MeshStorage, Node
+from tests.citus.cluster import message, sql, unique
+from tests.support.processes import ROOT
+from tests.support.repository_calls import METHODS
+
+# Citus keeps one connection per worker open until the coordinator's session ends.
+CONTACTED = "SELECT 1 FROM pg_stat_activity WHERE usename = %s AND query_start > %s"
+
+
+def read_calls(heading):
+    section = (ROOT / "docs/citus-shards.md").read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    return [call for line in section.splitlines() if line.startswith("|") for call in re.findall("`(.+?)`", line)]
+
+
+ONE = read_calls("One worker")
+OF_ROWS = read_calls("The workers of the given rows")
+ALL = read_calls("All workers")
+
+
+@pytest.fixture(scope="module")
+def owner(cluster):
+    """Yield a storage whose worker connections are not counted, because it uses another role."""
+    with MeshStorage.open(cluster.url(username=cluster.migrator)) as storage:
+        storage.nodes.add(Node(name=unique(), ip_address="::1"))
+        yield storage
+
+
+def prepare_arguments(cluster, owner, workers, *, key, is_stored):
+    """Store rows on the given workers, and return the variables that the documented calls use."""
+    receivers = [cluster.receiver_on(worker) for worker in workers]
+    node_ids = [cluster.node_on(worker) for worker in workers]
+    states = {node_id: {"load": 1} for node_id in node_ids}
+    batch = [message(receiver) for receiver in receivers]
+    with owner.begin() as uow:
+        uow.node_states.put_many(states)
+        ids = [uow.messages.send(message(receiver), key=key).id for receiver in receivers]
+        deliveries = [uow.messages.claim(receiver)[0] for receiver in receivers]
+        uow.messages.send_many([message(receiver) for receiver in receivers])
+        if is_stored:
+            uow.messages.store_many([message(given.to_node, given.id) for given in batch])
+        stored = uow.messages.store(message(receivers[0]))
+    return {
+        "receiver": receivers[0],
+        "receivers": receivers,
+        "node_id": node_ids[0],
+        "node_ids": node_ids,
+        "state": {"load": 2},
+        "states": states,
+        "message": batch[0],
+        "batch": batch,
+        "message_id": stored.id,
+        "ids": ids,
+        "delivery": deliveries[0],
+        "deliveries": deliveries,
+        "key": "k",
+        "cutoff": 1,
+    }
+
+
+@pytest.fixture(params=["direct", "unit of work"])
+def find_contacted(request, cluster, owner):
+    """Return a function that runs a call for rows on some workers, and returns the workers that were contacted."""
+
+    def run(call, workers, *, key=None, is_stored=False):
+        arguments = prepare_arguments(cluster, owner, workers, key=key, is_stored=is_stored)
+        with MeshStorage.open(cluster.url(username=cluster.service)) as storage:
+            started = {worker: sql(cluster.url(worker), "SELECT now()")[0][0] for worker in cluster.workers}
+            with nullcontext(storage) if request.param == "direct" else storage.begin() as target:
+                result = eval(f"target.{call}", {"target": target, **arguments})  # noqa: S307 - from the manual
+                if isinstance(result, Iterator):
+                    list(result)
+            return [
+                worker for worker in started if sql(cluster.url(worker), CONTACTED, cluster.service, started[worker])
+            ]
+
+    return run
+
+
+@pytest.mark.parametrize("call", ONE)
+def test_call_for_one_name_contacts_only_its_worker(cluster, find_contacted, call):
+    first, second = cluster.workers[:2]
+    assert find_contacted(call, [first]) == [first]
+    assert find_contacted(call, [second], key="k", is_stored=True) == [second]
+
+
+@pytest.mark.parametrize("call", OF_ROWS)
+def test_bulk_call_contacts_only_the_workers_of_its_rows(cluster, find_contacted, call):
+    first, second = cluster.workers[:2]
+    assert find_contacted(call, [first] * 3) == [first]
+    assert find_contacted(call, [second] * 3, key="k", is_stored=True) == [second]
+    assert find_contacted(call, [first, second]) == [first, second]
+
+
+@pytest.mark.parametrize("call", ALL)
+def test_call_without_a_name_contacts_all_workers(cluster, find_contacted, call):
+    assert find_contacted(call, cluster.workers[:1]) == cluster.workers
+
+
+@pytest.mark.parametrize("call", read_calls("The coordinator only"))
+def test_call_on_a_local_table_contacts_no_worker(cluster, find_contacted, call):
+    assert find_contacted(call, cluster.workers[:1]) == []
+
+
+def test_manual_lists_every_method_of_the_distributed_repositories():
+    methods = {name.partition(" ")[0] for name in METHODS if name.startswith(("messages.", "node_states."))}
+    assert methods <= {call.partition("(")[0] for call in (*ONE, *OF_ROWS, *ALL)}
