@@ -100,3 +100,14 @@ def test_dropped_function_and_trigger_are_restored(cluster, storage, restore):
     restore(url)
     assert list_functions(cluster) == expected
     check_shared_names(storage)
+
+
+def test_functions_and_trigger_are_created_in_the_schema_of_the_tables(new_cluster):
+    with new_cluster() as other:
+        sql(other.url(), f"CREATE SCHEMA fleet AUTHORIZATION {other.migrator}")
+        sql(other.url(), f"ALTER DATABASE {other.name} SET search_path = fleet")
+        other.deploy()
+        assert not any(list_functions(other))
+        assert schema.distribute(other.url(username=other.migrator)).steps == ()
+        with MeshStorage.open(other.url(username=other.service)) as storage:
+            check_shared_names(storage)
