@@ -111,7 +111,7 @@ class _Ack(Operation):
 
     def find_shard(self, item: Row, shard_map: ShardMap) -> Shard | None:
         # The worker commits its batch at once, so it could not undo a call that holds only some of its leases.
-        leases = [*_leases_of(*item)]
+        leases = [*_leases_of(item[0], None, None)]
         return shard_map.receivers.find(leases[0][0]) if len(leases) == 1 else None
 
     def convert_for_worker(self, batch: Batch) -> Batch:

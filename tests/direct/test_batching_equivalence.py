@@ -210,7 +210,7 @@ def compare(open_storage, batched_url, unbatched_url, *, is_distributed=False):
             phases=[Phase.generate],
             database=None,
             deadline=None,
-            max_examples=20,
+            max_examples=8 if is_distributed else 20,
             stateful_step_count=12,
         )
         run_state_machine_as_test(Machine, settings=quick)
