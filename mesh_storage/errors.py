@@ -255,6 +255,11 @@ _POLICY_ADVICE = (
     "A row-level security policy rejects the row: select the row's tenant before the write, or change the policy. Keys "
     "are unique across tenants, so use another key if this one belongs to another tenant (see docs/tenants.md)."
 )
+_LOCAL_JOIN = "joins between distributed and local tables"  # Citus does not translate its messages.
+_LOCAL_JOIN_ADVICE = (
+    "In a distributed database, a subquery on node states or messages cannot refer to another table. Replace "
+    "Node.state.has(condition) with Node.id.in_(select(NodeState.node_id).where(condition))."
+)
 _OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
 # These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
@@ -383,6 +388,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
 def _find_advice(error: psycopg.Error, sqlstate: str) -> str | None:
     if (sqlstate, error.diag.source_function) == _POLICY_VIOLATED:
         return _POLICY_ADVICE
+    if sqlstate == NOT_SUPPORTED and _LOCAL_JOIN in (error.diag.message_primary or ""):
+        return _LOCAL_JOIN_ADVICE
     is_of_log = sqlstate == "42P01" and re.search(r"\bmesh_changes(_epoch)?\b", error.diag.message_primary or "")
     return _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate)
 

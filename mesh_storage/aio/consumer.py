@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakMethod
 
 from mesh_storage.aio.callbacks import call_handler
 from mesh_storage.aio.concurrency import AsyncPeriodicTask, run_gracefully
+from mesh_storage.aio.consumer_routing import AsyncConsumerRouting
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
@@ -65,6 +67,9 @@ class AsyncConsumer:
         self._dependencies = DependencyOutage(options.title)
         self._leased = set[Delivery]()
         """The claimed deliveries whose leases this worker keeps extending."""
+        self._routing = AsyncConsumerRouting(pool, options.receivers)
+        self._stranded = set[Delivery]()
+        """The claimed deliveries of failed Citus workers, which are requeued if the worker returns in time."""
         self._extension_interval = options.lease.total_seconds() / 3
         """Seconds between lease extensions. The interval leaves time to retry a failed extension."""
 
@@ -102,11 +107,11 @@ class AsyncConsumer:
         waiter, pause = AsyncWaiter(self._pool, self._options.poll), self._options.poll
         while True:
             await self._sleep(pause)
-            if self._stopping:
+            if self._stopping or self._pool.is_distributed:  # On Citus, no query is cheaper than an empty claim.
                 return
             if await waiter.should_query():
                 is_due, until = await self._in_own_transaction(
-                    _POLLING, lambda queue: queue.next_due(self._options.receivers)
+                    _POLLING, self._options.receivers[0], lambda queue: queue.next_due(self._options.receivers)
                 )
                 if is_due:
                     return
@@ -114,15 +119,31 @@ class AsyncConsumer:
             pause = waiter.next_delay
 
     async def _claim(self, limit: int) -> list[HandlerCall]:
+        """Claim from one Citus worker at a time, so that no transaction or batch depends on two workers."""
+        if stranded := tuple(self._stranded):
+            self._stranded.difference_update(stranded)
+            self._stranded.update(await self._on_each_worker(_CLAIMING, stranded, AsyncConsumerQueue.release_unstarted))
+        calls: list[HandlerCall] = []
+        size = self._options.call_size
+        for receivers in await self._routing.list_available():
+            try:
+                calls += await self._claim_for(receivers, limit - len(calls) * size)
+            except MeshStorageError:
+                if not calls:
+                    raise
+                break  # Handle what has been claimed. If the error persists, a later claim raises it.
+            if len(calls) * size >= limit:
+                break
+        return calls
+
+    async def _claim_for(self, receivers: list[str], limit: int) -> list[HandlerCall]:
         options = self._options
         context = self._context(_CLAIMING)
-        async with context as uow:
+        async with self._routing.watch(context, receivers[0]), context as uow:
             if options.handles_batches or options.batch > 1 or options.concurrency > 1:
-                calls = await AsyncConsumerQueue(context.transaction).claim_calls(options, limit)
+                calls = await AsyncConsumerQueue(context.transaction).claim_calls(options, receivers, limit)
             else:  # An ordinary claim counts the attempt, and telemetry records it as `messages.claim`.
-                claimed = await uow.messages.claim(
-                    options.receivers, lease=options.lease, max_attempts=options.max_attempts
-                )
+                claimed = await uow.messages.claim(receivers, lease=options.lease, max_attempts=options.max_attempts)
                 calls = [HandlerCall([delivery], is_counted=True) for delivery in claimed]
         self._outage.over()
         for call in calls:
@@ -135,7 +156,9 @@ class AsyncConsumer:
         try:
             while remaining and not self._stopping:
                 current = remaining.popleft()
-                if parts := await self._handle_one(current, remaining[0] if remaining else None):
+                if self._routing.spans_workers and await self._set_aside(current.deliveries):
+                    self._leased.difference_update(current.deliveries)
+                elif parts := await self._handle_one(current, remaining[0] if remaining else None):
                     remaining.extendleft(reversed(parts))
                 else:
                     self._leased.difference_update(current.deliveries)
@@ -145,10 +168,16 @@ class AsyncConsumer:
             self._leased.difference_update(unstarted)
             if current is not None:
                 await self._release_interrupted(current)
-            with suppress(MeshStorageError):  # If requeuing fails, the leases expire on their own.
-                # For deliveries whose handler never started, the attempt does not count toward `max_attempts`.
-                if unstarted:
-                    await self._in_own_transaction(_CLAIMING, lambda queue: queue.release_unstarted(unstarted))
+            # For deliveries whose handler never started, the attempt does not count toward `max_attempts`.
+            if unstarted:  # If requeuing fails, the leases expire on their own.
+                await self._on_each_worker(_CLAIMING, unstarted, AsyncConsumerQueue.release_unstarted)
+
+    async def _set_aside(self, deliveries: list[Delivery]) -> bool:
+        """If the deliveries' Citus worker has failed, keep them for requeuing later, and return True."""
+        has_failed = await self._routing.has_failed(deliveries[0])
+        if has_failed:
+            self._stranded.update(deliveries)
+        return has_failed
 
     async def _release_interrupted(self, call: HandlerCall) -> None:
         """Make the deliveries of an interrupted handler due again. An attempt that was counted stays counted."""
@@ -157,14 +186,14 @@ class AsyncConsumer:
             return
         self._leased.difference_update(call.deliveries)
         with suppress(MeshStorageError):
-            async with self._context(_CLAIMING) as uow:
+            context = self._context(_CLAIMING)
+            async with self._routing.watch(context, call.deliveries[0].receiver), context as uow:
                 await uow.messages.nack(call.deliveries, delay=timedelta(0))
 
     async def _expire_leases(self, suspects: list[Delivery]) -> None:
         """Let leases expire now instead of requeuing the deliveries, so that the next worker suspects them too."""
         self._leased.difference_update(suspects)
-        with suppress(MeshStorageError):
-            await self._in_own_transaction(_CLAIMING, lambda queue: queue.extend_held(suspects, timedelta(0)))
+        await self._on_each_worker(_CLAIMING, suspects, partial(AsyncConsumerQueue.extend_held, lease=timedelta(0)))
 
     async def _handle_one(self, call: HandlerCall, following: HandlerCall | None) -> list[HandlerCall]:
         """Call the handler and acknowledge its deliveries. If a batch fails, return the parts to handle instead."""
@@ -174,13 +203,17 @@ class AsyncConsumer:
             context, started = self._context(_HANDLING, self._handler_context), False
             try:
                 if not call.is_counted and not call.is_batch:
-                    if not await self._in_own_transaction(_CLAIMING, lambda queue: queue.attempt(first)):
+                    if not await self._in_own_transaction(
+                        _CLAIMING, first.receiver, lambda queue: queue.attempt(first)
+                    ):
                         return []  # Another worker has claimed the delivery.
                     call.is_counted = True
-                async with context as uow:
+                async with self._routing.watch(context, first.receiver), context as uow:
                     started = True
                     is_next_counted = await self._call_and_ack(uow, context.transaction, call, following)
             except Exception as error:  # noqa: BLE001 - `_split` or `_fail` logs it
+                if isinstance(error, MeshStorageError) and await self._set_aside(call.deliveries):
+                    return []
                 lost = started and context.transaction.is_lost
                 if len(call.deliveries) > 1:
                     return await self._split(call.deliveries, error, lost=lost)
@@ -211,7 +244,12 @@ class AsyncConsumer:
         unsettled = [*call.unsettled.values()]
         if len(unsettled) == 1:  # Several acknowledgments need a transaction, which is rolled back if a lease is lost.
             transaction.autocommit_next_statement()
-            if following is not None and not following.is_batch and not self._stopping:
+            if (
+                following is not None
+                and not following.is_batch
+                and not self._stopping
+                and self._routing.are_together(unsettled[0], following.deliveries[0])
+            ):
                 return await AsyncConsumerQueue(transaction).ack_and_attempt(unsettled[0], following.deliveries[0])
         if unsettled:
             await uow.messages.ack(unsettled)
@@ -224,7 +262,9 @@ class AsyncConsumer:
             return [HandlerCall([delivery]) for delivery in deliveries]
         not_held: set[Delivery] = set()
         with suppress(MeshStorageError):  # The acknowledgment checks the leases again.
-            not_held = await self._in_own_transaction(_POLLING, lambda queue: queue.find_lost(deliveries))
+            not_held = await self._in_own_transaction(
+                _POLLING, deliveries[0].receiver, lambda queue: queue.find_lost(deliveries)
+            )
         self._leased.difference_update(not_held)
         for delivery in not_held:
             await self._log_lost(delivery, error)
@@ -269,7 +309,7 @@ class AsyncConsumer:
         """
         end = clock.now() + self._options.lease.total_seconds()
         reason = reason_of(failure)
-        while clock.now() < end and not self._pool.closed:
+        while clock.now() < end and not self._pool.closed and not await self._routing.has_failed(delivery):
             try:
                 await self._settle(delivery, reason, requeue_delay)
             except ConflictError:
@@ -295,7 +335,7 @@ class AsyncConsumer:
 
     async def _settle(self, delivery: Delivery, reason: str, requeue_delay: timedelta | None) -> None:
         context = self._context(_HANDLING)
-        async with context as uow:
+        async with self._routing.watch(context, delivery.receiver), context as uow:
             if requeue_delay is not None:
                 await AsyncConsumerQueue(context.transaction).requeue_uncounted(delivery, requeue_delay)
                 return
@@ -311,17 +351,17 @@ class AsyncConsumer:
         leased, timeout = tuple(self._leased), min(self._extension_interval, _MAX_EXTENSION_TIMEOUT_S)
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
-            try:
-                await self._in_own_transaction(extending, lambda queue: queue.extend_held(leased, self._options.lease))
-            except MeshStorageError as error:
-                logger.debug("lease extension failed", exc_info=error)
+            extend = partial(AsyncConsumerQueue.extend_held, lease=self._options.lease)
+            if await self._on_each_worker(extending, leased, extend):
                 return self._extension_interval / 4
         return self._extension_interval
 
     async def _log_lost(self, delivery: Delivery, error: Exception) -> None:
         is_open = True
         with suppress(MeshStorageError):
-            is_open = await self._in_own_transaction(_HANDLING, lambda queue: queue.is_open(delivery))
+            is_open = await self._in_own_transaction(
+                _HANDLING, delivery.receiver, lambda queue: queue.is_open(delivery)
+            )
         log_lost(delivery, is_open=is_open)
         self._count(error, "lost")
 
@@ -337,12 +377,31 @@ class AsyncConsumer:
     async def _sleep(self, seconds: float) -> None:
         await interruptible_sleep(lambda: self._stopping, seconds, _STOP_CHECK_S)
 
+    async def _on_each_worker(
+        self,
+        options: TransactionOptions,
+        deliveries: Iterable[Delivery],
+        step: Callable[..., Awaitable[None]],
+    ) -> list[Delivery]:
+        """Update leases in one unit of work per Citus worker, and return the deliveries for which that failed."""
+        failed: list[Delivery] = []
+        for group in self._routing.divide(deliveries):
+            if await self._routing.has_failed(group[0]):
+                failed += group
+                continue
+            try:
+                await self._in_own_transaction(options, group[0].receiver, partial(step, deliveries=group))
+            except MeshStorageError as error:
+                logger.debug("could not extend or release leases", exc_info=error)
+                failed += group
+        return failed
+
     async def _in_own_transaction(
-        self, options: TransactionOptions, step: Callable[[AsyncConsumerQueue], Awaitable[T]]
+        self, options: TransactionOptions, receiver: str, step: Callable[[AsyncConsumerQueue], Awaitable[T]]
     ) -> T:
-        """Run one queue operation in a separate unit of work."""
+        """Run one queue operation in a separate unit of work, on the server that stores the receiver."""
         context = self._context(options)
-        async with context:
+        async with self._routing.watch(context, receiver), context:
             return await step(AsyncConsumerQueue(context.transaction))
 
     def _context(

@@ -7,6 +7,7 @@ from mesh_storage.models import NodeState
 from mesh_storage.models.column_types import in_python
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types.timestamps import MIN_TIME
+from mesh_storage.sharding.values_insert import ValuesInsert
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
 
@@ -23,6 +24,12 @@ MERGE = Statement(f"{_INSERT} VALUES (:key, :patch) {_MERGING}", patch="jsonb")
 MERGE_MANY = NODE_STATES.of_many(
     f"{_INSERT} SELECT input.key, input.value::jsonb FROM unnest(:key, :value) AS input (key, value) {_MERGING}"
 )
+MERGE_ROWS = ValuesInsert(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
+"""The variant of `MERGE_MANY` for a distributed database."""
+SELECT_FROM_SHARDS = Statement(
+    f"SELECT {_COLUMNS} FROM mesh_node_state AS s WHERE node_id = ANY(:key)", planned_by_length=True, key="text[]"
+)
+"""Selects states by key. Citus queries only the shards of these keys."""
 
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
 _IS_STALE = "s.updated_at < now() - :older_than"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("mesh_storage")
 
+_IS_DISTRIBUTED = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = to_regclass('mesh_messages') AND indisprimary"
 _UPGRADE = (
     "run: mesh-storage upgrade (or alembic upgrade head). The alembic command needs an env.py that calls "
     "mesh_storage.schema.run_migrations, or script_location = mesh_storage:alembic"
@@ -138,6 +140,8 @@ def ensure(server: Server) -> Server:
             is_outdated = location.revision in (None, *revisions()[:-1])
             if is_outdated and (collisions := table_lookup.describe_collisions(connection, location)):
                 raise SchemaMismatchError(collisions)
+            if connection.execute(_IS_DISTRIBUTED).fetchone() == (True,):
+                server = replace(server, is_distributed=True)
     except psycopg.Error as error:
         translated = translate(error)
         # The query was canceled either because the server stalled or because an administrator canceled it.

@@ -16,6 +16,7 @@ from mesh_storage.models.inspection import attribute_names, columns_of, table_of
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.postgres.types.value_size import CallTooLargeError
+from mesh_storage.sharding.values_insert import ValuesInsert
 from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader, M
 
@@ -86,6 +87,10 @@ class KeyValueStatements(TableStatements[M]):
             f"{insert} VALUES (:key, :value) {self._replacing} RETURNING {self._generated}", value=self._kind
         )
         self.put_many = self.of_many(f"{self.upsert_many} RETURNING {key}, {self._generated}")
+        self.put_rows = ValuesInsert(
+            insert, f":key, CAST(:value AS {self._kind})", f"{self._replacing} RETURNING {key}, {self._generated}"
+        )
+        """The variant of `put_many` for a distributed table."""
 
     def of_many(self, sql: str) -> Statement:
         """Return a statement whose `:key` and `:value` parameters are arrays. JSON values are passed as text."""

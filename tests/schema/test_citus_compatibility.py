@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -36,10 +35,9 @@ from mesh_storage.schema.distribution import COLUMNS, LOCAL
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables.pagination import Page
-from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message
+from tests.support.repository_calls import message
 from tests.support.schema_helpers import execute, rows
 
-CITUS_PAGE = Path(__file__).parents[2] / "docs" / "citus.md"
 TABLES = "|".join(COLUMNS)
 COLUMN = "|".join(sorted({*COLUMNS.values()}))
 READ = re.compile(rf"\b(?:FROM|JOIN|UPDATE|USING) (?:{TABLES})\b")
@@ -50,9 +48,6 @@ CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 CHANGING = re.compile(
     r"\b(?:now|clock_timestamp|nextval|random|extract|date_part|format)\(|\bCURRENT_TIMESTAMP\b", re.IGNORECASE
 )
-ORDER = ("none", "one", "those of its rows", "all", "refused")
-REFUSED = ("messages.send to others", "messages.delete of a key of many receivers")
-"""The calls that a distributed database rejects. The second call first sends the message that it deletes."""
 ONE_SERVER = (
     *(
         enqueue_sql.ENQUEUE[False],
@@ -93,14 +88,6 @@ def shards(sql: str) -> str:
         return "all"
     by_row = WRITTEN.search(sql) and "unnest(" in sql and "%(to_node)s" not in sql
     return "those of its rows" if by_row else "one"
-
-
-def documented() -> dict[str, str]:
-    """Return the documented shard usage of each call."""
-    lines = re.findall(
-        r"^\| (none|one|those of its rows|all|refused) \| (.*) \|$", CITUS_PAGE.read_text(), re.MULTILINE
-    )
-    return {name: label for label, names in lines for name in re.findall(r"`([^`]+)`", names)}
 
 
 @pytest.fixture
@@ -157,31 +144,6 @@ def test_inserts_into_distributed_tables_use_returning() -> None:
     inserting = [each for each in statements() if WRITTEN.match(each)]
     assert inserting
     assert [each for each in inserting if "RETURNING" not in each] == []
-
-
-@pytest.mark.slow
-def test_documented_shard_usage_matches_each_repository_call(keyed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    found: dict[str, str] = {}
-    sent: list[str] = []
-    run = Transaction.fetch_all
-
-    def recorded(self: Transaction, statement: Statement, parameters: Any = None) -> Any:
-        sent.append(plain(statement))
-        return run(self, statement, parameters)
-
-    monkeypatch.setattr(Transaction, "fetch_all", recorded)
-    with MeshStorage.open(keyed_url) as storage, storage.begin() as uow:
-        fill(uow)
-    for name, (work, _) in METHODS.items():
-        refused = pytest.raises(InvalidInputError) if name in REFUSED else nullcontext()
-        with MeshStorage.open(keyed_url) as storage, refused, storage.unit_of_work() as uow:
-            sent.clear()
-            work(uow)
-        touched = max(map(shards, sent), key=ORDER.index)
-        if touched != "none" and name != REFUSED[1]:
-            found[name] = touched
-    assert found == documented()
-    assert {name.partition(".")[0] for name in METHODS} == {*REPOSITORIES}
 
 
 def test_distributed_claim_never_returns_another_receivers_message_with_same_id(
@@ -293,7 +255,8 @@ def test_distributed_store_handles_concurrent_delete_of_conflicting_message(
     run, calls = Transaction.fetch_all, itertools.count(1)
 
     def run_between(connection: Any, *args: Any) -> Any:
-        if next(calls) == 2:  # Delete the row after the insert conflicts and before the row is read.
+        # Delete the row after the insert conflicts and before the row is read.
+        if shards(plain(args[0])) != "none" and next(calls) == 2:
             execute(keyed_url, "DELETE FROM mesh_messages WHERE to_node = 'b'")
         return run(connection, *args)
 

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
+from functools import partial
 from typing import Any, cast
 
 import psycopg
@@ -39,6 +40,7 @@ from mesh_storage.aio.postgres.engine import create_engine
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.postgres.transaction_setup import Pooler
+from mesh_storage.aio.postgres.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.connect import session_settings
@@ -54,6 +56,8 @@ from mesh_storage.settings import Settings
 from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
+
+_MAX_PROBE_CONNECTIONS = 64
 
 
 class AsyncPool:
@@ -76,6 +80,9 @@ class AsyncPool:
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
         self.pooler: Pooler | None = None
+        self.is_distributed = False
+        """Whether the database is known to be distributed. Reading this flag costs no query, but it can be outdated
+        after `distribute`. Use `is_single_server` before a statement that Citus rejects."""
         self.shard_map: ShardMap | None = None
         """The shards of a distributed database, once `load_shard_map` has read them."""
         self.shard_map_expires_at = -math.inf
@@ -209,17 +216,20 @@ class AsyncPool:
         self.closed = True
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         await self._discard_idle()
+        await self.workers.close()
         await join_owned(self._semaphore)
 
     def after_fork(self) -> None:
         """Reset the pool to empty in a forked child, without closing the parent's connections."""
-        keep_for_parent((self._idle, self._lent))
+        keep_for_parent((self._idle, self._lent, self.workers))
         self._start_empty()
         if self.server.embedded is not None and not self.closed:
             self.server.embedded.after_fork()
 
     def _use(self, server: Server) -> None:
         self.server = server
+        self.is_distributed = server.is_distributed
+        self.workers = self._create_monitor()
         self._connect_arguments.update(server.connect)
         if server.local_parameters is not None:
             self.pooler = Pooler.of(self._settings, server.local_parameters)
@@ -234,7 +244,12 @@ class AsyncPool:
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
         self.commit_poller = AsyncCommitPoller()
+        self.workers = self._create_monitor()
         self._loop: object = None
+
+    def _create_monitor(self) -> AsyncWorkerMonitor:
+        settings = self._settings.model_copy(update={"pool_size": _MAX_PROBE_CONNECTIONS})
+        return AsyncWorkerMonitor(partial(AsyncPool, settings, self.server, None, self.sessions))
 
     def _bind_to_loop(self) -> None:
         check_open(closed=self.closed)

@@ -31,7 +31,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
     workers is therefore dead-lettered without affecting the rest of its batch.
     """
 
-    async def claim_calls(self, options: ConsumeOptions, limit: int) -> list[HandlerCall]:
+    async def claim_calls(self, options: ConsumeOptions, receivers: list[str], limit: int) -> list[HandlerCall]:
         """Claim up to `limit` deliveries, and divide them into calls of the handler.
 
         On each returned delivery, `attempts` is the number of the upcoming attempt. The claim stores that number only
@@ -42,7 +42,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         suspect_from = 1 if options.handles_batches else min(_SUSPECT_FROM, options.max_attempts)
         together: list[Delivery] = []
         alone: list[HandlerCall] = []
-        for claimed in await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, counted):
+        for claimed in await self._claim_for(receivers, limit, options.lease, options.max_attempts, counted):
             is_counted = bool(counted[claimed.has_lapsed])
             delivery = claimed.delivery
             if not is_counted:

@@ -9,8 +9,10 @@ from itertools import chain, filterfalse, groupby, starmap
 from operator import attrgetter, itemgetter
 from typing import Any
 
+from mesh_storage.aio.postgres.shards import load_shard_map
+from mesh_storage.aio.postgres.worker_monitor import AsyncWatchdog
 from mesh_storage.aio.repositories.base import AsyncKeyedRepository, AsyncPaginator
-from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.errors import ConflictError, InvalidInputError, UnavailableError
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.handler_call import CURRENT_CALL, identify_lease
 from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
@@ -20,6 +22,7 @@ from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql import sharded as sharded_sql
 from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.sql.outcomes import Result
 from mesh_storage.messaging.sql.store import CREATED_AT
@@ -74,7 +77,8 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
         `receiver` is one name or up to 10,000 names. Claiming for several receivers takes a single statement. In a
         distributed database, it takes one statement for each receiver that has due deliveries. A claim never waits for
-        a row lock: it skips the deliveries and ordering keys that other transactions have locked.
+        a row lock: it skips the deliveries and ordering keys that other transactions have locked. It also skips the
+        receivers on a failed Citus worker, as long as the worker of another receiver is available.
 
         With `wait`, a direct call is a long poll. The call returns as soon as it has claimed a delivery, or returns an
         empty list after `wait`. A waiting call holds no connection. A unit of work does not accept `wait`.
@@ -283,13 +287,33 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         if scan_hints.low_water_marks(self._transaction.connection).has_met_hidden:
             # Undo the claim of another tenant's delivery before any other transaction can see it.
             self._transaction.require_transaction()
-        if len(receivers) == 1 or await self._is_single_server():
+        if len(receivers) == 1 or (shards := await load_shard_map(self._transaction)) is None:
             return await self._claim(receivers, limit, parameters)
-        return await self._claim_one_by_one(receivers, limit, parameters)
+        return await self._claim_from_workers(shards.receivers.group(receivers), limit, parameters)
 
-    async def _claim_one_by_one(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
-        """Claim for several receivers, with one statement for each receiver that has due deliveries."""
+    async def _claim_from_workers(
+        self, groups: dict[int, list[str]], limit: int, parameters: dict[str, Any]
+    ) -> list[Claimed]:
+        """Claim for those receivers whose Citus workers are available."""
+        transaction = self._transaction
+        monitor = transaction.pool.workers
+        # An error would abort the caller's transaction, whereas a direct call is simply retried.
+        workers = groups.keys() - await monitor.find_failed(groups, fresh=transaction.needs_begin)
+        receivers = [name for worker in workers for name in groups[worker]]
         claimed: list[Claimed] = []
+        try:
+            async with AsyncWatchdog(monitor, groups, workers, lambda: transaction):
+                await self._claim_one_by_one(claimed, receivers, limit, parameters)
+        except UnavailableError:
+            if not claimed or transaction.needs_begin or not transaction.is_reusable():
+                raise
+            transaction.failure = None  # The earlier leases are committed, so the caller must receive them.
+        return sorted(claimed, key=attrgetter("due_at"))
+
+    async def _claim_one_by_one(
+        self, claimed: list[Claimed], receivers: list[str], limit: int, parameters: dict[str, Any]
+    ) -> None:
+        """Add deliveries to `claimed`, with one statement for each receiver that has due deliveries."""
         # Other workers may be claiming the earliest deliveries. Each round therefore examines more deliveries than the
         # previous round.
         for ahead in (0, claim_sql.AHEAD, 2 * MAX_ROWS):
@@ -302,7 +326,6 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                     claimed += await self._claim([name], remaining, parameters)
             if len(claimed) == limit or sum(number for _, number in due) < scan_limit:
                 break
-        return sorted(claimed, key=attrgetter("due_at"))
 
     async def _claim(self, receivers: list[str], limit: int, parameters: dict[str, Any]) -> list[Claimed]:
         """Claim deliveries for all of the given receivers with one statement.
@@ -514,7 +537,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
         """Return the deliveries with their messages loaded, because a receipt does not contain the message."""
         lacking = sorted({each.message.id for each in group if not each.message.to_node})
-        rows = await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking}) if lacking else []
+        rows = await self._fetch_messages(lacking, (delivery.receiver for delivery in group)) if lacking else []
         messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
         stored = {each.id: each for each in messages} | {(each.id, each.to_node): each for each in messages}
         return [
@@ -619,9 +642,14 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
         """Fetch the messages with the given ids, and add them to the rows of their deliveries."""
         if lacking:
-            messages = await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": lacking})
+            messages = await self._fetch_messages(lacking, (row[0] for row in rows))
             return claim_sql.with_messages(rows, messages)
         return rows
+
+    async def _fetch_messages(self, ids: list[str], receivers: Iterable[str]) -> list[Row]:
+        if self._transaction.pool.is_distributed:
+            return await self._transaction.fetch_all(sharded_sql.MESSAGES_OF, {"id": ids, "to_node": [*set(receivers)]})
+        return await self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": ids})
 
 
 def _identity(claimed: Claimed) -> Row:

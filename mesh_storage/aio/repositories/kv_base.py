@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from mesh_storage.aio.repositories.base import AsyncKeyedRepository
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import KeyValueStatements
 
@@ -36,10 +36,15 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         arrays, stored = self._arrays(entries)
         if not entries:
             return []
-        keys, *generated = zip(*await self._transaction.fetch_all(statement, {**arrays, **parameters}), strict=True)
+        rows = await self._transaction.fetch_all(statement, {**arrays, **parameters})
+        return self._load_written(entries, arrays["key"], stored, rows)
+
+    def _load_written(self, entries: Iterable[str], sent: list[str], stored: list[Any], rows: list[Row]) -> list[M]:
+        """Combine the sent keys and their values with the returned rows, in the order of `entries`."""
+        keys, *generated = zip(*rows, strict=True)
         # A distributed database may return the rows in a different order than the input, grouped by shard.
-        if list(keys) != arrays["key"]:
-            stored = list(map(dict(zip(arrays["key"], stored, strict=True)).__getitem__, keys))
+        if list(keys) != sent:
+            stored = list(map(dict(zip(sent, stored, strict=True)).__getitem__, keys))
         loaded = self._entries.load.many_of_values(zip(keys, stored, *generated, strict=True))
         return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))
 

@@ -11,6 +11,7 @@ from mesh_storage.aio.repositories.base import AsyncPaginator
 from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.model import EXPRESSIONS, AsyncRuntimeReader, Load
+from mesh_storage.aio.repositories.sharded_writes import AsyncShardedWriter
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConflictError,
@@ -21,6 +22,7 @@ from mesh_storage.errors import (
 from mesh_storage.messaging.handler_call import CURRENT_CALL
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
+from mesh_storage.messaging.sql import sharded as sharded_sql
 from mesh_storage.messaging.sql import store as store_sql
 from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.messaging.types import check_receiver, check_times
@@ -28,7 +30,7 @@ from mesh_storage.models import Message
 from mesh_storage.models.undo_log import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
@@ -156,7 +158,10 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         columns = store_sql.in_order(store_sql.columns_of(messages))
         if not columns["id"]:
             return 0
-        stored: int = await self._fetch_value(store_sql.STORE_MANY, **store_sql.arrays(columns))
+        if self._transaction.pool.is_distributed:
+            stored = len(await AsyncShardedWriter(self._transaction).store_many(columns))
+        else:
+            stored = int(await self._fetch_value(store_sql.STORE_MANY, **store_sql.arrays(columns)))
         if stored < len(columns["id"]):
             visible = await self._check_same(columns)
             if len(visible) < len(columns["id"]) and await self._may_hide_messages():
@@ -206,18 +211,15 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if key is not None:
             parameters["key"] = validation.text("key", key, enqueue_sql.KEY_LENGTH)
         keyed, to_others = key is not None, parameters["receivers"] != [attributes.get("to_node")]
+        if to_others and self._transaction.pool.is_distributed:
+            raise _other_receivers_error()
         try:
             with self._transaction.apart([message]):
                 send, queue = enqueue_sql.SEND[keyed, to_others], enqueue_sql.QUEUE[keyed]
                 await self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
-                raise InvalidInputError(
-                    "in a distributed database, a message can be sent to its to_node only: send one message to each "
-                    "receiver",
-                    field="receivers",
-                    sqlstate=error.sqlstate,
-                ) from error
+                raise _other_receivers_error() from error
             raise
         return message
 
@@ -241,19 +243,27 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         positions = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
         parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
         send, queue = enqueue_sql.SEND_MANY[expires is not None], enqueue_sql.QUEUE_MANY[expires is not None]
+        writer = AsyncShardedWriter(self._transaction)
         queued = 0
         # Another transaction may delete an existing message before this call has queued it. In that case, the next
         # iteration inserts the message again.
         for _ in range(3):
-            queued += int(await self._fetch_value(send, **store_sql.arrays(columns), **parameters))
+            if self._transaction.pool.is_distributed:
+                queued += await writer.send_many(columns, positions, parameters)
+            else:
+                queued += int(await self._fetch_value(send, **store_sql.arrays(columns), **parameters))
             if queued == len(columns["id"]):
                 return queued
             stored = await self._check_same(columns)
-            unqueued = sum(not row[store_sql.QUEUED] for row in stored)
-            receivers = {"id": columns["id"], "to_node": columns["to_node"]}
-            again = int(await self._fetch_value(queue, **receivers, **parameters)) if unqueued else 0
+            unqueued = [(row[store_sql.TO_NODE], row[0]) for row in stored if not row[store_sql.QUEUED]]
+            if not unqueued:
+                again = 0
+            elif self._transaction.pool.is_distributed:
+                again = await writer.send_many_stored(unqueued, positions, parameters)
+            else:
+                again = int(await self._fetch_value(queue, id=columns["id"], to_node=columns["to_node"], **parameters))
             queued += again
-            if len(stored) == len(columns["id"]) and again == unqueued:
+            if len(stored) == len(columns["id"]) and again == len(unqueued):
                 return queued
         raise await self._explain_unreadable("one of the messages")
 
@@ -390,21 +400,25 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
     ) -> None:
         """Insert a message by running the statement `store`.
 
-        If an identical message already exists but has not been queued, run the statement `store_again`.
+        If an identical message already exists but has not been queued, run the statement `store_again`. In a
+        distributed database, `AsyncShardedWriter` replaces the statements that queue the message.
         """
         (attributes,) = MESSAGES.attributes("message", [message])
         values = {name: check.one(attributes.get(name)) for name, check in store_sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
         queued = store_again is not None
+        is_sharded = queued and self._transaction.pool.is_distributed
         # If the INSERT conflicts with an existing row, that row is read next. Another transaction may delete the row
         # before it is read, in which case the INSERT is retried.
         for _ in range(3):
-            row = await self._transaction.fetch_one(store, {**values, **parameters})
+            if is_sharded:
+                row = await AsyncShardedWriter(self._transaction).send(values, parameters)
+            else:
+                row = await self._transaction.fetch_one(store, {**values, **parameters})
             if row is None:
                 stored_row = await self._transaction.fetch_one(store_sql.SELECT_STORED, key)
                 if stored_row is None:
-                    is_taken = await self._transaction.fetch_one(store_sql.CREATED_AT, {"id": values["id"]}) is not None
-                    if is_taken and not await self._is_distributed():
+                    if await self._is_taken_by_other_receiver(values["id"]):
                         raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
                     continue
                 stored = MESSAGES.load.of_values(stored_row)
@@ -414,7 +428,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 if store_again is None or stored_row[store_sql.QUEUED]:
                     row = (stored.timestamp, stored.created_at)
                 else:
-                    row = await self._transaction.fetch_one(store_again, {**key, **parameters})
+                    row = await self._queue_stored(store_again, key, parameters)
                     if row is None:  # Another transaction queued or deleted the message in the meantime.
                         continue
             timestamp, created_at, *under_another_key = row
@@ -431,6 +445,17 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return
         raise await self._explain_unreadable(f"message {message.id!r}")
 
+    async def _queue_stored(self, queue: Statement, key: Parameters, parameters: Parameters) -> Row | None:
+        if self._transaction.pool.is_distributed:
+            return await AsyncShardedWriter(self._transaction).send_stored(key, parameters)
+        return await self._transaction.fetch_one(queue, {**key, **parameters})
+
+    async def _is_taken_by_other_receiver(self, message_id: str) -> bool:
+        if self._transaction.pool.is_distributed:
+            return False
+        is_taken = await self._transaction.fetch_one(store_sql.CREATED_AT, {"id": message_id}) is not None
+        return is_taken and not await self._is_distributed()
+
     async def _explain_unreadable(self, subject: str) -> ConflictError:
         """Return the error for a message whose id is repeatedly taken by a row that cannot be read."""
         if await self._may_hide_messages():
@@ -445,7 +470,11 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         by_id = dict(zip(columns["id"], zip(*columns.values(), strict=True), strict=True))
         other_receivers: set[str] = set()
         same: list[Row] = []
-        rows = await self._transaction.fetch_all(store_sql.SELECT_MANY, {"id": list(by_id)})
+        if self._transaction.pool.is_distributed:
+            keys = {"id": list(by_id), "to_node": sorted(set(columns["to_node"]))}
+            rows = await self._transaction.fetch_all(sharded_sql.SELECT_DIGESTS, keys)
+        else:
+            rows = await self._transaction.fetch_all(store_sql.SELECT_MANY, {"id": list(by_id)})
         for row, stored in zip(rows, MESSAGES.load.many(rows), strict=True):
             values = dict(zip(store_sql.CHECKS, by_id[stored.id], strict=True))
             if stored.to_node != values["to_node"]:
@@ -508,3 +537,11 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         A stale cached value could cause a valid message to be rejected.
         """
         return bool(await self._fetch_value(enqueue_sql.IS_DISTRIBUTED))
+
+
+def _other_receivers_error() -> InvalidInputError:
+    return InvalidInputError(
+        "in a distributed database, a message can be sent to its to_node only: send one message to each receiver",
+        field="receivers",
+        sqlstate=enqueue_sql.NO_SUCH_KEY,
+    )

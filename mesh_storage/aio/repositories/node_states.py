@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
+from mesh_storage.aio.repositories.sharded_writes import AsyncShardedWriter
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, NodeState
 from mesh_storage.nodes import heartbeat_sql as sql
 from mesh_storage.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, idempotent, reads
@@ -39,7 +41,11 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
     @idempotent
     async def put_many(self, states: Mapping[str, JSON]) -> list[NodeState]:
         """Store the states of many nodes in one statement."""
-        return await self._put_many(states)
+        if not self._transaction.pool.is_distributed:
+            return await self._put_many(states)
+        arrays, stored = self._arrays(states)
+        rows = await AsyncShardedWriter(self._transaction).write_states(NODE_STATES.put_rows, arrays)
+        return self._load_written(states, arrays["key"], stored, rows) if rows else []
 
     @autocommits
     @idempotent
@@ -73,7 +79,13 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         if not isinstance(patches, Mapping) or not all(isinstance(patch, Mapping) for patch in patches.values()):
             raise InvalidInputError("patches must map each node id to a mapping", field="patches")
         arrays, _ = self._arrays({node_id: dict(patch) for node_id, patch in patches.items()})
-        merged = {state.node_id: state for state in await self._fetch_all(sql.MERGE_MANY, **arrays)} if patches else {}
+        if not patches:
+            return []
+        if self._transaction.pool.is_distributed:
+            rows = await AsyncShardedWriter(self._transaction).write_states(sql.MERGE_ROWS, arrays)
+        else:
+            rows = await self._transaction.fetch_all(sql.MERGE_MANY, arrays)
+        merged = {state.node_id: state for state in NODE_STATES.load.many(rows)}
         if len(merged) < len(patches):
             raise self._transaction.fail(_not_an_object(next(each for each in patches if each not in merged)))
         return [merged[node_id] for node_id in patches]
@@ -126,6 +138,10 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
         return await self._fetch_all(sql.MARK_LOST[not await self._is_single_server()], **parameters)
+
+    @property
+    def _select_many(self) -> Statement:
+        return sql.SELECT_FROM_SHARDS if self._transaction.pool.is_distributed else NODE_STATES.select_many
 
 
 def _not_an_object(node_id: str) -> ConflictError:

@@ -30,7 +30,10 @@ statement under the key False.
 """
 
 _WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
-_JOINED = f"LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed('d.receiver')} AND m.id = d.message_id"
+_JOIN = "LEFT JOIN mesh_messages AS m ON m.to_node = {} AND m.id = d.message_id"
+_JOINED = _JOIN.format(unindexed("d.receiver"))
+# Citus sends a statement to one shard only if each table is filtered by the parameter itself.
+_JOINED_OF_ONE = _JOIN.format(unindexed("CAST(:receiver AS text)"))
 _IS_DUE = "d.available_at <= statement_timestamp()"
 _QUEUED, _LEASED, _WAITING, _DEAD = (
     f"{STATE_OF_LISTS} = '{state}'" for state in ("queued", "leased", "waiting", "dead")
@@ -60,7 +63,7 @@ def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: boo
         )"""
         for condition in stored
     )
-    messages = f"{MESSAGE_COLUMNS}, {_IS_DUE} FROM ({parts}) AS d {_JOINED}"
+    messages = f"{MESSAGE_COLUMNS}, {_IS_DUE} FROM ({parts}) AS d {_JOINED_OF_ONE}"
     without_messages = f"{', '.join(['NULL'] * len(MESSAGES.names))}, {_IS_DUE} FROM ({parts}) AS d"
     return statement(
         f"SELECT {DELIVERY_COLUMNS}, {messages if of_one else without_messages} ORDER BY d.seq {order} LIMIT :limit"
@@ -101,18 +104,15 @@ def _redrive(condition: str) -> Statement:
 
 REDRIVE_ALL = _redrive("state = 'dead'")
 REDRIVE = _redrive(f"""{not_by_index("state = 'dead'")} AND message_id IN {GIVEN_IDS}""")
-_SELECT_DEAD = f"""
-    SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d
-    {_JOINED} WHERE d.state = 'dead'
-"""
 
 
-def _dead(rest: str) -> Listed:
-    return {skips: statement(f"{_SELECT_DEAD} {also} AND {rest} LIMIT :limit") for skips, also in _WITH_MESSAGE.items()}
+def _dead(join: str, rest: str) -> Listed:
+    select = f"SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d {join} WHERE d.state = 'dead'"
+    return {skips: statement(f"{select} {also} AND {rest} LIMIT :limit") for skips, also in _WITH_MESSAGE.items()}
 
 
-DEAD = _dead("d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
-DEAD_OF_ALL = _dead("(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq")
+DEAD = _dead(_JOINED_OF_ONE, "d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
+DEAD_OF_ALL = _dead(_JOINED, "(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq")
 
 
 def _backlog(whose: str) -> Statement:

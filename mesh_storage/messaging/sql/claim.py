@@ -245,7 +245,8 @@ DUE_BY_RECEIVER = statement(
     f"""
     SELECT receiver, count(*) FROM (
         SELECT receiver, available_at, seq FROM mesh_deliveries
-        WHERE receiver = ANY(:receiver) AND {_CLAIMABLE} AND {_CLAIMABLE_OF_ALL} AND available_at <= {CLOCK_TIMESTAMP}
+        WHERE receiver = ANY(:receiver) AND {_CLAIMABLE} AND {_CLAIMABLE_OF_ALL}
+        AND available_at <= statement_timestamp()
         ORDER BY available_at, seq LIMIT :limit
     ) AS due GROUP BY receiver ORDER BY min(available_at), min(seq)
     """,

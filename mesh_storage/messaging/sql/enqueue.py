@@ -43,11 +43,19 @@ def _queue(
     """
     if expires:
         more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
-    # Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery
-    # is then reused for the new message and keeps its position in the queue.
     return f"""
         INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
-        SELECT {values}, {due} FROM {source}
+        SELECT {values}, {due} FROM {source} {reuse_orphan(expires=expires)}
+    """
+
+
+def reuse_orphan(*, expires: bool) -> str:
+    """Return the ON CONFLICT clause for inserting deliveries.
+
+    Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery is
+    then reused for the new message and keeps its position in the queue.
+    """
+    return f"""
         ON CONFLICT (message_id, receiver) DO UPDATE SET
             state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
             available_at = excluded.available_at, {"expires_at = excluded.expires_at," if expires else ""}

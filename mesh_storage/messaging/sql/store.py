@@ -25,21 +25,22 @@ CHECKS["timestamp"] = CHECKS["timestamp"].optional()
 GENERATED = ("timestamp", "created_at", "queued")
 """The attributes that the database generates. `timestamp` is generated only if the caller omits it."""
 QUEUED = MESSAGES.names.index("queued")
+TO_NODE = MESSAGES.names.index("to_node")
 MAPPED = model_of(Message)
 # Also use `to_node` to break ties when sorting. In a distributed database, messages for different receivers may have
 # the same id.
 MAPPED.ties.append(_TABLE.c.to_node)
 
-_NOW = "floor(extract(epoch FROM now()))::bigint"
+NOW = "floor(extract(epoch FROM now()))::bigint"
 STORE = Statement(
     f"""
-    INSERT INTO mesh_messages ({_NAMES}) VALUES (:id, :from_node, :to_node, :content, coalesce(:timestamp, {_NOW}))
+    INSERT INTO mesh_messages ({_NAMES}) VALUES (:id, :from_node, :to_node, :content, coalesce(:timestamp, {NOW}))
     ON CONFLICT DO NOTHING RETURNING timestamp, created_at
     """,
     timestamp="bigint",
 )
 _INSERT_MANY = f"""
-    INSERT INTO mesh_messages ({_NAMES}) SELECT id, from_node, to_node, content, coalesce(timestamp, {_NOW})
+    INSERT INTO mesh_messages ({_NAMES}) SELECT id, from_node, to_node, content, coalesce(timestamp, {NOW})
     FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input ({_NAMES}) ON CONFLICT DO NOTHING
 """
 STORE_EACH = statement(f"{_INSERT_MANY} RETURNING id, timestamp, created_at")
@@ -49,11 +50,11 @@ STORE_MANY = statement(f"WITH stored AS ({_INSERT_MANY} RETURNING id) SELECT cou
 because Citus reports the number of selected rows for an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
 # Comparing against a stored message needs only a digest of the content, which can be as large as 256 MiB.
-_SELECT_DIGEST = _SELECT.replace("m.content", "sha256(m.content)")
+SELECT_DIGEST = _SELECT.replace("m.content", "sha256(m.content)")
 # The query also filters by receiver, because in a distributed database other receivers may have messages with the same
 # id.
-SELECT_STORED = Statement(f'{_SELECT_DIGEST} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
-SELECT_MANY = Statement(f"{_SELECT_DIGEST} WHERE id IN {GIVEN_IDS}", id="text[]")
+SELECT_STORED = Statement(f'{SELECT_DIGEST} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
+SELECT_MANY = Statement(f"{SELECT_DIGEST} WHERE id IN {GIVEN_IDS}", id="text[]")
 CREATED_AT = Statement("SELECT created_at FROM mesh_messages WHERE id = :id LIMIT 1")
 """Returns one row if a message with the given id exists."""
 IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)

@@ -27,6 +27,8 @@ class Server:
     """Whether the replicas are tried in the listed order instead of in random order."""
     is_pending: bool = False
     """Whether this stands for a bundled server that has not been started yet."""
+    is_distributed: bool = False
+    """Whether the schema check found a database that is distributed with Citus."""
 
     @property
     def kind(self) -> str:

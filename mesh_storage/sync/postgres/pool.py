@@ -20,6 +20,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
+from functools import partial
 from typing import Any, cast
 
 import psycopg
@@ -54,8 +55,11 @@ from mesh_storage.sync.postgres.engine import create_engine
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.postgres.transaction_setup import Pooler
+from mesh_storage.sync.postgres.worker_monitor import WorkerMonitor
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
+
+_MAX_PROBE_CONNECTIONS = 64
 
 
 class Pool:
@@ -78,6 +82,9 @@ class Pool:
         self.observer = observer
         """The telemetry observer that users of the pool report to, or None if telemetry is disabled."""
         self.pooler: Pooler | None = None
+        self.is_distributed = False
+        """Whether the database is known to be distributed. Reading this flag costs no query, but it can be outdated
+        after `distribute`. Use `is_single_server` before a statement that Citus rejects."""
         self.shard_map: ShardMap | None = None
         """The shards of a distributed database, once `load_shard_map` has read them."""
         self.shard_map_expires_at = -math.inf
@@ -211,17 +218,20 @@ class Pool:
         self.closed = True
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         self._discard_idle()
+        self.workers.close()
         join_owned(self._semaphore)
 
     def after_fork(self) -> None:
         """Reset the pool to empty in a forked child, without closing the parent's connections."""
-        keep_for_parent((self._idle, self._lent))
+        keep_for_parent((self._idle, self._lent, self.workers))
         self._start_empty()
         if self.server.embedded is not None and not self.closed:
             self.server.embedded.after_fork()
 
     def _use(self, server: Server) -> None:
         self.server = server
+        self.is_distributed = server.is_distributed
+        self.workers = self._create_monitor()
         self._connect_arguments.update(server.connect)
         if server.local_parameters is not None:
             self.pooler = Pooler.of(self._settings, server.local_parameters)
@@ -236,7 +246,12 @@ class Pool:
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
         self.commit_poller = CommitPoller()
+        self.workers = self._create_monitor()
         self._loop: object = None
+
+    def _create_monitor(self) -> WorkerMonitor:
+        settings = self._settings.model_copy(update={"pool_size": _MAX_PROBE_CONNECTIONS})
+        return WorkerMonitor(partial(Pool, settings, self.server, None, self.sessions))
 
     def _bind_to_loop(self) -> None:
         check_open(closed=self.closed)

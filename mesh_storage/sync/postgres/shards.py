@@ -17,10 +17,14 @@ def is_single_server(transaction: Transaction) -> bool:
 
     A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
     """
+    if transaction.pool.is_distributed:
+        return False
     connection = transaction.connection
     if connection.is_distributed is None:
         ((is_distributed,),) = transaction.fetch_all(IS_DISTRIBUTED)
         connection.is_distributed = bool(is_distributed)
+    if connection.is_distributed:
+        transaction.pool.is_distributed = True
     return not connection.is_distributed
 
 

@@ -114,7 +114,7 @@ class KeyedRepository(Repository[M]):
     def get_many(self, keys: Iterable[str]) -> dict[str, M]:
         """Return a dict of the entries with these keys, in the order given. Missing keys are omitted."""
         wanted = self._aggregate.check_key.column(validation.many("keys", keys))
-        entries = self._fetch_all(self._aggregate.select_many, key=list(dict.fromkeys(wanted)))
+        entries = self._fetch_all(self._select_many, key=list(dict.fromkeys(wanted)))
         by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
         return {key: by_key[key] for key in wanted if key in by_key}
 
@@ -142,6 +142,10 @@ class KeyedRepository(Repository[M]):
     def count(self) -> int:
         """Return the exact number of entries. This requires a full table scan."""
         return int(self._fetch_value(self._aggregate.count))
+
+    @property
+    def _select_many(self) -> Statement:
+        return self._aggregate.select_many
 
     def _by_key(self) -> Paginator[M]:
         def fetch(after: Position | None, limit: int) -> list[Row]:

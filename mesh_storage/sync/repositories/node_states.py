@@ -10,8 +10,10 @@ from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, NodeState
 from mesh_storage.nodes import heartbeat_sql as sql
 from mesh_storage.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.sync.repositories.kv_base import EntryRepository
+from mesh_storage.sync.repositories.sharded_writes import ShardedWriter
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS
@@ -41,7 +43,11 @@ class NodeStateRepository(EntryRepository[NodeState]):
     @idempotent
     def put_many(self, states: Mapping[str, JSON]) -> list[NodeState]:
         """Store the states of many nodes in one statement."""
-        return self._put_many(states)
+        if not self._transaction.pool.is_distributed:
+            return self._put_many(states)
+        arrays, stored = self._arrays(states)
+        rows = ShardedWriter(self._transaction).write_states(NODE_STATES.put_rows, arrays)
+        return self._load_written(states, arrays["key"], stored, rows) if rows else []
 
     @autocommits
     @idempotent
@@ -75,7 +81,13 @@ class NodeStateRepository(EntryRepository[NodeState]):
         if not isinstance(patches, Mapping) or not all(isinstance(patch, Mapping) for patch in patches.values()):
             raise InvalidInputError("patches must map each node id to a mapping", field="patches")
         arrays, _ = self._arrays({node_id: dict(patch) for node_id, patch in patches.items()})
-        merged = {state.node_id: state for state in self._fetch_all(sql.MERGE_MANY, **arrays)} if patches else {}
+        if not patches:
+            return []
+        if self._transaction.pool.is_distributed:
+            rows = ShardedWriter(self._transaction).write_states(sql.MERGE_ROWS, arrays)
+        else:
+            rows = self._transaction.fetch_all(sql.MERGE_MANY, arrays)
+        merged = {state.node_id: state for state in NODE_STATES.load.many(rows)}
         if len(merged) < len(patches):
             raise self._transaction.fail(_not_an_object(next(each for each in patches if each not in merged)))
         return [merged[node_id] for node_id in patches]
@@ -128,6 +140,10 @@ class NodeStateRepository(EntryRepository[NodeState]):
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
         return self._fetch_all(sql.MARK_LOST[not self._is_single_server()], **parameters)
+
+    @property
+    def _select_many(self) -> Statement:
+        return sql.SELECT_FROM_SHARDS if self._transaction.pool.is_distributed else NODE_STATES.select_many
 
 
 def _not_an_object(node_id: str) -> ConflictError:
