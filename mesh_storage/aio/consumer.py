@@ -36,6 +36,8 @@ T = TypeVar("T")
 
 _STOP_CHECK_S = 0.05
 """Seconds between checks for a stop request while the loop sleeps."""
+_MAX_IDLE_S = 10.0
+"""Seconds after which an idle consumer on Citus claims anyway. Unlike a poll, a claim needs no correct shard map."""
 _MAX_EXTENSION_TIMEOUT_S = 5.0
 _MAX_CONFLICTS = 10
 """The retry limit for conflicts and serialization failures within one delivery attempt."""
@@ -104,10 +106,13 @@ class AsyncConsumer:
 
     async def _wait_for_work(self) -> None:
         """Wait until a delivery may be available to claim, and for at least one `poll` interval."""
+        if self._pool.is_distributed:
+            await self._wait_for_workers()
+            return
         waiter, pause = AsyncWaiter(self._pool, self._options.poll), self._options.poll
         while True:
             await self._sleep(pause)
-            if self._stopping or self._pool.is_distributed:  # On Citus, no query is cheaper than an empty claim.
+            if self._stopping:
                 return
             if await waiter.should_query():
                 is_due, until = await self._in_own_transaction(
@@ -118,6 +123,18 @@ class AsyncConsumer:
                 waiter.mark_valid(until)
             pause = waiter.next_delay
 
+    async def _wait_for_workers(self) -> None:
+        """Poll each available Citus worker, because the coordinator's snapshot does not show their commits."""
+        end = clock.now() + _MAX_IDLE_S
+        while True:
+            await self._sleep(self._options.poll)
+            if self._stopping or self._stranded or clock.now() >= end or len(self._options.receivers) == 1:
+                return
+            for receivers in await self._routing.list_available():
+                check = partial(AsyncConsumerQueue.may_have_due, receivers=receivers)
+                if await self._in_own_transaction(_POLLING, receivers[0], check):
+                    return
+
     async def _claim(self, limit: int) -> list[HandlerCall]:
         """Claim from one Citus worker at a time, so that no transaction or batch depends on two workers."""
         if stranded := tuple(self._stranded):
@@ -125,7 +142,7 @@ class AsyncConsumer:
             self._stranded.update(await self._on_each_worker(_CLAIMING, stranded, AsyncConsumerQueue.release_unstarted))
         calls: list[HandlerCall] = []
         size = self._options.call_size
-        for receivers in await self._routing.list_available():
+        for receivers in await self._routing.list_in_turn():
             try:
                 calls += await self._claim_for(receivers, limit - len(calls) * size)
             except MeshStorageError:

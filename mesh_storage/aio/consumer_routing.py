@@ -30,12 +30,16 @@ class AsyncConsumerRouting:
         self.spans_workers = False
 
     async def list_available(self) -> list[list[str]]:
-        """Return the receivers of each available worker. The workers take turns at being first."""
+        """Return the receivers of each available worker."""
         if not self._pool.is_distributed or len(self._receivers) == 1:
             return [self._receivers]
         await self._refresh()
         failed = await self._pool.workers.find_failed(self._groups)
-        available = [names for worker, names in self._groups.items() if worker not in failed]
+        return [names for worker, names in self._groups.items() if worker not in failed]
+
+    async def list_in_turn(self) -> list[list[str]]:
+        """Like `list_available`, but start with another worker each time, so that a busy one cannot starve the rest."""
+        available = await self.list_available()
         self._turn = (self._turn + 1) % len(available)
         return available[self._turn :] + available[: self._turn]
 

@@ -26,10 +26,6 @@ MERGE_MANY = NODE_STATES.of_many(
 )
 MERGE_ROWS = ValuesInsert(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
 """The variant of `MERGE_MANY` for a distributed database."""
-SELECT_FROM_SHARDS = Statement(
-    f"SELECT {_COLUMNS} FROM mesh_node_state AS s WHERE node_id = ANY(:key)", planned_by_length=True, key="text[]"
-)
-"""Selects states by key. Citus queries only the shards of these keys."""
 
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
 _IS_STALE = "s.updated_at < now() - :older_than"

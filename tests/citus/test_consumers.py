@@ -118,7 +118,9 @@ def test_leases_on_a_healthy_worker_are_renewed(cluster, storage, receivers, fai
             finish.wait(2 * PROMPT_S)
 
     def read_lease():
-        return sql(cluster.url(), "SELECT token, available_at FROM mesh_deliveries WHERE receiver = %s", receivers[0])[0]
+        return sql(cluster.url(), "SELECT token, available_at FROM mesh_deliveries WHERE receiver = %s", receivers[0])[
+            0
+        ]
 
     storage.messages.send_many(map(message, receivers))
     with consuming(storage.consume, receivers, handle, concurrency=2, lease=9):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
+from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.consumer_options import ConsumeOptions
@@ -15,6 +16,7 @@ from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.types.timestamps import MAX_TIME
+from mesh_storage.sharding import worker_calls
 from mesh_storage.util import clock
 
 _SUSPECT_FROM = 3
@@ -130,6 +132,21 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
+
+    async def may_have_due(self, receivers: Sequence[str]) -> bool:
+        """Return False if no delivery is due for these receivers, which must be on one Citus worker.
+
+        The worker lists its due deliveries in one call, whereas a claim sends all of the names to each shard.
+        """
+        shards = await load_shard_map(self._transaction)
+        if shards is None or not shards.has_functions:
+            return True
+        parameters = {"anchor": receivers[0], "floor": BEGINNING, "receiver": list[str](), "limit": claim_sql.AHEAD}
+        row = await self._transaction.fetch_one(worker_calls.POLL, parameters)
+        if row is None:
+            return True
+        *_, due, _ = row
+        return len(due) == claim_sql.AHEAD or not set(due).isdisjoint(receivers)
 
     async def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery still exists, regardless of which worker holds its lease."""

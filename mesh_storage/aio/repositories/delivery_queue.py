@@ -254,9 +254,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
-            return await self._transaction.execute(backlog_sql.REDRIVE_ALL, parameters)
+            return int(await self._fetch_value(backlog_sql.REDRIVE_ALL, **parameters))
         parameters["id"] = self._aggregate.check_key.column(validation.many("ids", ids))
-        return await self._transaction.execute(backlog_sql.REDRIVE, parameters)
+        return int(await self._fetch_value(backlog_sql.REDRIVE, **parameters))
 
     @reads
     async def backlog(self, receiver: str | None = None) -> Backlog:

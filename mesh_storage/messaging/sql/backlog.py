@@ -90,14 +90,17 @@ def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[i
 
 
 def _redrive(condition: str) -> Statement:
+    # Citus sends a SELECT to the shard as a whole. It would split a top-level UPDATE, and then misread the locked rows.
     return statement(
         f"""
         WITH dead AS MATERIALIZED (
             SELECT message_id FROM mesh_deliveries WHERE receiver = :receiver AND {condition} {LOCK_IN_ORDER}
+        ), redriven AS (
+            UPDATE mesh_deliveries
+            SET state = 'queued', attempts = 0, available_at = {CLOCK_TIMESTAMP}, reason = NULL, dead_at = NULL
+            WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM dead)) RETURNING 1
         )
-        UPDATE mesh_deliveries
-        SET state = 'queued', attempts = 0, available_at = {CLOCK_TIMESTAMP}, reason = NULL, dead_at = NULL
-        WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM dead))
+        SELECT count(*) FROM redriven
         """
     )
 

@@ -134,11 +134,13 @@ SEND_MANY = _queueing(
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
     answer="count(*)",
 )
+# A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
+# format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
 QUEUE_MANY = _queueing(
     f"""
     UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
     WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
-    RETURNING m.id, m.to_node, input.position
+    RETURNING m.id, m.to_node, input.position, CAST(NULL AS aclitem) AS as_text
     """,
     values="id, to_node",
     source="stored ORDER BY position",

@@ -16,6 +16,8 @@ from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.types.timestamps import MAX_TIME
+from mesh_storage.sharding import worker_calls
+from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.repositories.delivery_queue import DeliveryQueue
 from mesh_storage.util import clock
 
@@ -128,6 +130,21 @@ class ConsumerQueue(DeliveryQueue):
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
+
+    def may_have_due(self, receivers: Sequence[str]) -> bool:
+        """Return False if no delivery is due for these receivers, which must be on one Citus worker.
+
+        The worker lists its due deliveries in one call, whereas a claim sends all of the names to each shard.
+        """
+        shards = load_shard_map(self._transaction)
+        if shards is None or not shards.has_functions:
+            return True
+        parameters = {"anchor": receivers[0], "floor": BEGINNING, "receiver": list[str](), "limit": claim_sql.AHEAD}
+        row = self._transaction.fetch_one(worker_calls.POLL, parameters)
+        if row is None:
+            return True
+        *_, due, _ = row
+        return len(due) == claim_sql.AHEAD or not set(due).isdisjoint(receivers)
 
     def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery still exists, regardless of which worker holds its lease."""

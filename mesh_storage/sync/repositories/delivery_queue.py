@@ -254,9 +254,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
-            return self._transaction.execute(backlog_sql.REDRIVE_ALL, parameters)
+            return int(self._fetch_value(backlog_sql.REDRIVE_ALL, **parameters))
         parameters["id"] = self._aggregate.check_key.column(validation.many("ids", ids))
-        return self._transaction.execute(backlog_sql.REDRIVE, parameters)
+        return int(self._fetch_value(backlog_sql.REDRIVE, **parameters))
 
     @reads
     def backlog(self, receiver: str | None = None) -> Backlog:

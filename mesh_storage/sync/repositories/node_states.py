@@ -12,6 +12,7 @@ from mesh_storage.nodes import heartbeat_sql as sql
 from mesh_storage.nodes.heartbeat_sql import NODE_STATES
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types import jsonb
+from mesh_storage.sharding.worker_calls import GET_STATES
 from mesh_storage.sync.repositories.kv_base import EntryRepository
 from mesh_storage.sync.repositories.sharded_writes import ShardedWriter
 from mesh_storage.tables import validation
@@ -143,7 +144,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
 
     @property
     def _select_many(self) -> Statement:
-        return sql.SELECT_FROM_SHARDS if self._transaction.pool.is_distributed else NODE_STATES.select_many
+        return GET_STATES if self._transaction.pool.is_distributed else NODE_STATES.select_many
 
 
 def _not_an_object(node_id: str) -> ConflictError:
