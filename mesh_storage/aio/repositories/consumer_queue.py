@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
+from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.consumer_options import ConsumeOptions
@@ -15,6 +16,7 @@ from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.types.timestamps import MAX_TIME
+from mesh_storage.sharding import worker_calls
 from mesh_storage.util import clock
 
 _SUSPECT_FROM = 3
@@ -31,7 +33,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
     workers is therefore dead-lettered without affecting the rest of its batch.
     """
 
-    async def claim_calls(self, options: ConsumeOptions, limit: int) -> list[HandlerCall]:
+    async def claim_calls(self, options: ConsumeOptions, receivers: list[str], limit: int) -> list[HandlerCall]:
         """Claim up to `limit` deliveries, and divide them into calls of the handler.
 
         On each returned delivery, `attempts` is the number of the upcoming attempt. The claim stores that number only
@@ -42,7 +44,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         suspect_from = 1 if options.handles_batches else min(_SUSPECT_FROM, options.max_attempts)
         together: list[Delivery] = []
         alone: list[HandlerCall] = []
-        for claimed in await self._claim_for(options.receivers, limit, options.lease, options.max_attempts, counted):
+        for claimed in await self._claim_for(receivers, limit, options.lease, options.max_attempts, counted):
             is_counted = bool(counted[claimed.has_lapsed])
             delivery = claimed.delivery
             if not is_counted:
@@ -130,6 +132,21 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
+
+    async def may_have_due(self, receivers: Sequence[str]) -> bool:
+        """Return False if no delivery is due for these receivers, which must be on one Citus worker.
+
+        The worker lists its due deliveries in one call, whereas a claim sends all of the names to each shard.
+        """
+        shards = await load_shard_map(self._transaction)
+        if shards is None or not shards.has_functions:
+            return True
+        parameters = {"anchor": receivers[0], "floor": BEGINNING, "receiver": list[str](), "limit": claim_sql.AHEAD}
+        row = await self._transaction.fetch_one(worker_calls.POLL, parameters)
+        if row is None:
+            return True
+        *_, due, _ = row
+        return len(due) == claim_sql.AHEAD or not set(due).isdisjoint(receivers)
 
     async def is_open(self, delivery: Delivery) -> bool:
         """Return whether a delivery still exists, regardless of which worker holds its lease."""

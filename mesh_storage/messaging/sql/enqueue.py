@@ -43,11 +43,19 @@ def _queue(
     """
     if expires:
         more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
-    # Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery
-    # is then reused for the new message and keeps its position in the queue.
     return f"""
         INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
-        SELECT {values}, {due} FROM {source}
+        SELECT {values}, {due} FROM {source} {reuse_orphan(expires=expires)}
+    """
+
+
+def reuse_orphan(*, expires: bool) -> str:
+    """Return the ON CONFLICT clause for inserting deliveries.
+
+    Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery is
+    then reused for the new message and keeps its position in the queue.
+    """
+    return f"""
         ON CONFLICT (message_id, receiver) DO UPDATE SET
             state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
             available_at = excluded.available_at, {"expires_at = excluded.expires_at," if expires else ""}
@@ -126,11 +134,13 @@ SEND_MANY = _queueing(
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
     answer="count(*)",
 )
+# A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
+# format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
 QUEUE_MANY = _queueing(
     f"""
     UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
     WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
-    RETURNING m.id, m.to_node, input.position
+    RETURNING m.id, m.to_node, input.position, CAST(NULL AS aclitem) AS as_text
     """,
     values="id, to_node",
     source="stored ORDER BY position",
