@@ -1,83 +1,113 @@
-"""Compare the latency of calls on a distributed database with their latency on a single server.
+"""Measure the CPU per operation of concurrent direct calls, on a local Citus cluster and on a single server.
 
-    python -m benchmarks.distributed ONE_SERVER DISTRIBUTED [--rounds N]
-
-Both arguments are URLs of otherwise unused databases that have the schema deployed. The benchmark alternates between
-the databases, so that other load on the machine affects both equally. It leaves messages and node states behind.
+A previous release runs on the same servers and databases, which have this tree's schema. `put_many` runs in one task
+for every 128 tasks of the other operations, so that the same number of rows is in flight.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
-import statistics
-import time
-from collections.abc import Callable, Sequence
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
-from benchmarks.samples import CONTENT, NODE_STATE
-from mesh_storage import MeshStorage, Message, UnitOfWork
+import psycopg
 
-_MANY = 1_000
-_RECEIVERS = 100
-_run = f"{time.time_ns():x}"
-_numbers = itertools.count()
+from benchmarks import markdown
+from benchmarks.distributed_client import NODES, OPERATIONS
+from benchmarks.fleet.server import LocalServers, create_database, start_citus
+from benchmarks.samples import NODE_STATE
+from mesh_storage import MeshStorage, schema
+from tools.citus_cluster import ClusterError
 
+ROOT = Path(__file__).resolve().parents[1]
+CURRENT = "this tree"
 
-def _message() -> Message:
-    number = next(_numbers)
-    return Message(id=f"{_run}-{number}", from_node="a", to_node=f"node-{number % _RECEIVERS}", content=CONTENT)
-
-
-def _many() -> list[Message]:
-    return [_message() for _ in range(_MANY)]
-
-
-def _deliver(uow: UnitOfWork) -> None:
-    uow.messages.ack(uow.messages.claim("node-1", limit=10))
+Costs = dict[str, dict[str, list[float]]]
+"""The CPU in µs of the client, the coordinator and each worker, by release and operation."""
 
 
-CALLS: dict[str, Callable[[UnitOfWork], object]] = {
-    "store": lambda uow: uow.messages.store(_message()),
-    "send": lambda uow: uow.messages.send(_message()),
-    f"send_many of {_MANY:,}": lambda uow: uow.messages.send_many(_many()),
-    "claim of 10, and ack": _deliver,
-    "page of one receiver": lambda uow: uow.messages.page(to_node="node-1"),
-    "page of all": lambda uow: uow.messages.page(),
-    "node_states.put": lambda uow: uow.node_states.put("node-1", NODE_STATE),
-    f"put_many of {_MANY:,}": lambda uow: uow.node_states.put_many({f"n-{n}": NODE_STATE for n in range(_MANY)}),
-    "state.put": lambda uow: uow.state.put("key", CONTENT),
-}
-"""The calls to measure. Each call runs in a separate unit of work, and its time includes the commit."""
+def measure(servers: LocalServers, releases: Mapping[str, Path], tasks: int, seconds: float) -> Costs:
+    """Run the release in each directory on the same scratch database."""
+    distributed = len(servers.pids) > 1
+    costs: Costs = {}
+    with create_database(servers.url, distributed=distributed) as url:
+        schema.upgrade(url)
+        with MeshStorage.open(url) as storage:
+            storage.node_states.put_many(dict.fromkeys(NODES, NODE_STATE))
+        if distributed:
+            schema.distribute(url)
+        for release, directory in releases.items():
+            with psycopg.connect(url, autocommit=True) as connection:
+                connection.execute("TRUNCATE mesh_messages, mesh_deliveries, mesh_outcomes")
+                connection.execute("VACUUM (FULL, ANALYZE) mesh_node_state")
+            output = subprocess.check_output(
+                [sys.executable, "-m", "benchmarks.distributed_client"],
+                input=json.dumps({"url": url, "pids": servers.pids, "tasks": tasks, "seconds": seconds}).encode(),
+                cwd=directory,
+                env={**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{ROOT}"},
+            )
+            costs[release] = json.loads(output)
+    return costs
 
 
-def measure(storages: Sequence[MeshStorage], rounds: int) -> dict[str, list[float]]:
-    """Return the median duration in ms of each call in each database."""
-    taken: dict[str, list[list[float]]] = {name: [[] for _ in storages] for name in CALLS}
-    for number in range(-1, rounds):  # The first round only warms up connections and query plans.
-        for (name, call), (index, storage) in itertools.product(CALLS.items(), enumerate(storages)):
-            started = time.perf_counter()
-            with storage.begin() as uow:
-                call(uow)
-            if number >= 0:
-                taken[name][index].append((time.perf_counter() - started) * 1000)
-    return {name: [*map(statistics.median, each)] for name, each in taken.items()}
+def format_table(by_workers: Mapping[int, Costs], against: str | None) -> str:
+    """Return the costs with their ratios to a single server and to the previous release."""
+    head = ["Operation", "Workers", "Release", "Client", "Coordinator", "All workers", "Total"]
+    head.append("Coordinator / single server")
+    if against:
+        head.append(f"Total / {against}")
+    rows = []
+    for name in OPERATIONS:
+        for count, costs in by_workers.items():
+            for release in costs:
+                client, coordinator, *workers = costs[release][name]
+                total = sum(costs[release][name])
+                row = [name, str(count or "single server"), release]
+                row += (f"{cost:,.1f} µs" for cost in (client, coordinator, sum(workers), total))
+                row.append(_format_ratio(coordinator, by_workers[0][release][name][1]))
+                if against:
+                    row.append(_format_ratio(total, sum(costs[against][name])))
+                rows.append(row)
+    return markdown.table(head, rows, text_columns=3)
 
 
-def main(arguments: list[str] | None = None) -> None:
+def _format_ratio(cost: float, reference: float) -> str:
+    return f"{cost / reference:.3f}" if reference else "not measured"
+
+
+def _extract(revision: str, directory: Path) -> Path:
+    archive = subprocess.check_output(["git", "archive", "--", revision, "mesh_storage", "alembic"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
+    return directory
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
     """Run the measurements and print the results as a Markdown table."""
-    parser = argparse.ArgumentParser(prog="benchmarks.distributed", description=__doc__)
-    parser.add_argument(
-        "urls", nargs=2, metavar="URL", help="the URLs of a single-server database and a distributed database"
-    )
-    parser.add_argument("--rounds", type=int, default=100, help="repetitions of each call (default: %(default)s)")
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.distributed", description=__doc__)
+    add = parser.add_argument
+    add("--against", metavar="REVISION", help="also measure this Git revision")
+    add("--tasks", type=int, default=256, help="the number of concurrent tasks (%(default)s)")
+    add("--workers", type=int, default=2, help="the number of workers, or 0 for only a single server (%(default)s)")
+    add("--seconds", type=float, default=3, help="the duration of each measurement, after its warm-up (%(default)s)")
     given = parser.parse_args(arguments)
-    one_server, distributed = given.urls
-    with MeshStorage.open(one_server) as one, MeshStorage.open(distributed) as other:
-        found = measure([one, other], given.rounds)
-    print("| call | one server | distributed | ratio |\n| --- | ---: | ---: | ---: |")
-    for name, (before, after) in found.items():
-        print(f"| `{name}` | {before:.2f} ms | {after:.2f} ms | {after / before:.1f} |")
+    if not 1 <= given.tasks <= len(NODES) or given.workers < 0 or given.seconds <= 0:
+        parser.error(f"--tasks must be from 1 to {len(NODES):,}, --workers at least 0, and --seconds positive")
+    by_workers = {}
+    with tempfile.TemporaryDirectory(prefix="release-") as name:
+        previous = {given.against: _extract(given.against, Path(name).resolve())} if given.against else {}
+        for workers in sorted({0, given.workers}):
+            with start_citus(workers) as servers:
+                by_workers[workers] = measure(servers, {**previous, CURRENT: ROOT}, given.tasks, given.seconds)
+    print(format_table(by_workers, given.against))
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except ClusterError as error:
+        sys.exit(str(error))

@@ -1,11 +1,13 @@
-"""Read the memory usage and CPU time of processes from Linux's /proc."""
+"""Read the memory usage and CPU time of processes from Linux's /proc, and kill process trees."""
 
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +53,14 @@ def backend_cpu(connection: psycopg.Connection[Any]) -> dict[int, float]:
     """Return the CPU seconds used by each client backend of a local server, by process id."""
     backends = connection.execute("SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend'")
     return {pid: int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9 for (pid,) in backends}
+
+
+def kill(pid: int) -> None:
+    """Send SIGKILL to a process and its descendants."""
+    os.kill(pid, signal.SIGSTOP)  # Otherwise, the process could start more children, or react to their deaths.
+    for member in reversed(_with_descendants(pid)):
+        with suppress(ProcessLookupError):
+            os.kill(member, signal.SIGKILL)
 
 
 def _with_descendants(pid: int) -> list[int]:

@@ -6,32 +6,46 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
+from dataclasses import astuple
 from functools import partial
+from itertools import product
 from pathlib import Path
 
-from benchmarks.fleet import report
+from benchmarks.fleet import projection, report
 from benchmarks.fleet.client import SERVICES
 from benchmarks.fleet.plan import Plan
 from benchmarks.fleet.run import find_largest, run_fleet
+from tools.citus_cluster import ClusterError
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the benchmark. Exit with status 1 if a soak or an overload lost or duplicated a command."""
+    """Run the benchmark. Exit with status 1 if a disturbed run lost data, or if an outage spread to other workers."""
     given = _parse(arguments)
     if given.page is not None:
-        results = report.load(given.json)
-        given.page.write_text(report.update_page(given.page.read_text(), results))
-        given.page.with_suffix(".svg").write_text(report.draw(results))
+        _update_page(given.page, report.load(given.json))
         return
-    for service in given.service:
-        run = partial(_run, given, service)
+    for service, workers in product(given.service, given.workers or [None]):
+        run = partial(_run, given, service, workers)
         for nodes in given.nodes:
             run(nodes)
         if not given.nodes:
             print(f"The largest fleet that the {service} holds has {find_largest(run):,} nodes.")
 
 
-def _run(given: argparse.Namespace, service: str, nodes: int) -> bool:
+def _update_page(path: Path, results: Sequence[report.Result]) -> None:
+    page = path.read_text()
+    is_citus_page = projection.MARKER in page
+    results = [result for result in results if (result.plan.workers is not None) == is_citus_page]
+    if not results:
+        sys.exit(f"--json has no results for {path}: save runs {'with' if is_citus_page else 'without'} --workers")
+    if is_citus_page:
+        path.write_text(projection.update_page(page, results))
+    else:
+        path.write_text(report.update_page(page, results))
+        path.with_suffix(".svg").write_text(report.draw(results))
+
+
+def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
     plan = Plan(
         service,
         nodes,
@@ -41,13 +55,17 @@ def _run(given: argparse.Namespace, service: str, nodes: int) -> bool:
         soak=given.soak,
         overload=given.overload or 1.0,
         overload_seconds=max(1, given.seconds // 4) if given.overload else 0,
+        workers=workers,
+        kill_worker=given.kill_worker,
     )
     result = run_fleet(plan, given.url)
     print(result.describe(), flush=True)
     if given.json is not None:
         report.save(given.json, result)
-    if (given.soak or given.overload) and (result.unfinished or result.duplicated):
+    if plan.is_disturbed and (result.unfinished or result.duplicated):
         sys.exit("commands were lost, unfinished or acknowledged twice")
+    if result.damage and any(astuple(result.damage)):
+        sys.exit(result.damage.describe())
     return result.holds
 
 
@@ -60,11 +78,13 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--processes", type=int, default=1, help="the number of client processes (%(default)s)")
     add("--key", action="store_true", help="send the commands with an ordering key")
     add("--url", help="create and drop a scratch database on this server, instead of starting a bundled server")
+    add("--workers", type=int, nargs="+", metavar="N", help="start Citus clusters of these sizes (0: a single server)")
     add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
     add("--soak", action="store_true", help="restart the server halfway, and print figures every minute")
     add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
+    add("--kill-worker", action="store_true", help="kill a Citus worker for the second third of the run")
     given = parser.parse_args(arguments)
     if given.seconds is None:
         given.seconds = 1200 if given.soak else 120 if given.overload else 60
@@ -80,8 +100,24 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--soak and --overload do not measure the capacity: pass --nodes, and omit --json")
     if given.soak and (given.url or given.service != ["library"]):
         parser.error("--soak restarts its own server under the library: omit --url and --service")
+    _check_cluster_options(parser, given)
     return given
 
 
+def _check_cluster_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    fewest = min(given.workers or [0])
+    if fewest < 0:
+        parser.error("--workers must be at least 0")
+    if given.workers and (given.url or given.soak or given.page or given.service != ["library"]):
+        parser.error("--workers runs the library on its own cluster: omit --url, --soak, --page and --service")
+    if given.kill_worker and (fewest < 2 or given.seconds < 3):
+        parser.error("--kill-worker needs at least 2 --workers and 3 --seconds")
+    if given.kill_worker and (given.json or not given.nodes):
+        parser.error("--kill-worker does not measure the capacity: pass --nodes, and omit --json")
+
+
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except ClusterError as error:
+        sys.exit(str(error))

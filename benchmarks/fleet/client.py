@@ -7,7 +7,6 @@ import gc
 import logging
 import os
 import random
-import struct
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine
@@ -20,7 +19,9 @@ import psycopg
 from benchmarks import processes
 from benchmarks.fleet.baseline import BaselineService
 from benchmarks.fleet.library import LibraryService
+from benchmarks.fleet.outage import OutageLog, OutageService
 from benchmarks.fleet.plan import (
+    COMMAND_CONTENT,
     COMMAND_EVERY_S,
     HEARTBEAT_EVERY_S,
     MAINTAIN_EVERY_S,
@@ -35,8 +36,6 @@ from mesh_storage import MeshStorageError
 SERVICES: dict[str, type[LibraryService | BaselineService]] = {"library": LibraryService, "baseline": BaselineService}
 COMMAND_PREFIX = "command-"
 
-_CONTENT = struct.Struct("!qd113x")
-"""A command's 129 bytes carry its number and due time, so that any process can time it without a lookup table."""
 _BROADCAST = -1
 _ERRORS = (MeshStorageError, psycopg.Error)
 _CONNECT_AT_ONCE = 500
@@ -99,6 +98,10 @@ class Client:
         """Return how often this process has sent and acknowledged each command successfully."""
         return self._sent, self._acknowledged
 
+    async def read_outage_log(self) -> OutageLog:
+        """Return the calls by worker. The log is empty unless the run kills a worker."""
+        return self._service.log if isinstance(self._service, OutageService) else OutageLog()
+
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -142,7 +145,7 @@ class Client:
     async def _acknowledge(self, node: str, claim: Any) -> None:
         while True:
             try:
-                number, due = _CONTENT.unpack(await self._service.acknowledge(node, claim))
+                number, due = COMMAND_CONTENT.unpack(await self._service.acknowledge(node, claim))
                 break
             except _ERRORS as error:
                 self._count_error("ack", error)
@@ -177,7 +180,7 @@ class Client:
 
     async def _send_command(self, number: int, due: float) -> None:
         node = self._random.choice(self._nodes)
-        call = self._service.send(f"{COMMAND_PREFIX}{number:010}", node, _CONTENT.pack(number, due))
+        call = self._service.send(f"{COMMAND_PREFIX}{number:010}", node, COMMAND_CONTENT.pack(number, due))
         if await self._attempt("send", call):
             self._sent[number] = 1
         else:
@@ -185,7 +188,7 @@ class Client:
 
     async def _send_broadcast(self) -> None:
         nodes = self._nodes[: self._plan.broadcast_receivers]
-        content = _CONTENT.pack(_BROADCAST, monotonic())
+        content = COMMAND_CONTENT.pack(_BROADCAST, monotonic())
         await self._attempt("broadcast", self._service.broadcast("broadcast", nodes, content))
 
     async def _mark_lost(self) -> None:
@@ -209,7 +212,8 @@ def serve(pipe: Connection, url: str, plan: Plan, index: int) -> None:
     """Run the `Client` methods that arrive on the pipe, until the coordinator ends the process."""
 
     async def answer() -> None:
-        async with SERVICES[plan.service].open(url, plan) as service:
+        service_class = OutageService if plan.kill_worker else SERVICES[plan.service]
+        async with service_class.open(url, plan) as service:
             client = Client(service, plan, index)
             while True:
                 method, arguments = await asyncio.to_thread(pipe.recv)

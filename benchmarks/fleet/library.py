@@ -35,6 +35,7 @@ class LibraryService:
         self._messages = view.messages
         self._states = view.node_states
         self._key = plan.ordering_key
+        self._is_distributed = bool(plan.workers)
 
     @staticmethod
     def populate(url: str, plan: Plan) -> None:
@@ -44,12 +45,18 @@ class LibraryService:
         with psycopg.connect(url) as connection:
             connection.execute(_REGISTER, sizes)
             connection.execute(f"INSERT INTO mesh_node_state (node_id, state, updated_at) {INITIAL_STATES}", sizes)
+        if plan.workers:
+            schema.distribute(url)
         offline = [format_node_id(number) for number in range(plan.online, plan.nodes)]
         with MeshStorage.open(url) as storage:
             for start in range(0, len(offline), 5000):
+                nodes = offline[start : start + 5000]
                 for turn in range(2):
-                    message = Message(id=f"old-{turn}-{start}", from_node="api", to_node="fleet", content=CONTENT)
-                    storage.messages.send(message, receivers=offline[start : start + 5000], key=plan.ordering_key)
+                    if plan.workers:
+                        storage.messages.send_many(_address_separately(f"old-{turn}", nodes, CONTENT))
+                    else:
+                        message = Message(id=f"old-{turn}-{start}", from_node="api", to_node="fleet", content=CONTENT)
+                        storage.messages.send(message, receivers=nodes, key=plan.ordering_key)
 
     @classmethod
     @asynccontextmanager
@@ -69,6 +76,8 @@ class LibraryService:
 
     def broadcast(self, command_id: str, nodes: list[str], content: bytes) -> Awaitable[object]:
         """Queue a command for many nodes."""
+        if self._is_distributed:
+            return self._messages.send_many(_address_separately(command_id, nodes, content))
         message = Message(id=command_id, from_node="api", to_node="fleet", content=content)
         return self._messages.send(message, receivers=nodes, key=self._key)
 
@@ -88,3 +97,8 @@ class LibraryService:
     def maintain(self) -> Awaitable[object]:
         """Delete expired rows, and messages that are older than a week."""
         return self._storage.maintain(messages_older_than=7 * 86_400)
+
+
+def _address_separately(command_id: str, nodes: list[str], content: bytes) -> list[Message]:
+    """Return one message for each node, because a message on Citus has only one receiver."""
+    return [Message(id=f"{command_id}-{node}", from_node="api", to_node=node, content=content) for node in nodes]

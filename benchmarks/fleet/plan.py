@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import struct
 from dataclasses import dataclass
 
 HEARTBEAT_EVERY_S = 30
@@ -16,6 +17,8 @@ RETRY_WITHIN_S = 30
 MAX_LATENCY_S = 1.0
 """The limit for the 99th percentile of commands and heartbeats in a fleet that holds."""
 
+COMMAND_CONTENT = struct.Struct("!qd113x")
+"""A command's 129 bytes carry its number and due time, so that any process can time it without a lookup table."""
 NODE_ID_SQL = "'node_' || lpad(number::text, 26, '0')"
 
 
@@ -37,6 +40,14 @@ class Plan:
     overload: float = 1.0
     """The factor for the event rate during the overload."""
     overload_seconds: int = 0
+    workers: int | None = None
+    """The number of Citus workers. 0 is a single server of the cluster's PostgreSQL build."""
+    kill_worker: bool = False
+
+    @property
+    def is_disturbed(self) -> bool:
+        """Whether the run tests the recovery from a fault, instead of measuring the capacity."""
+        return self.soak or self.kill_worker or self.overload_seconds > 0
 
     @property
     def online(self) -> int:

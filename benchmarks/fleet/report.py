@@ -28,6 +28,39 @@ class Broadcast:
 
 
 @dataclass(frozen=True)
+class EventCpu:
+    """The CPU per heartbeat or command in µs, including the long polls and the maintenance."""
+
+    client: float
+    server: float
+    """The CPU of the coordinator, or of the only server."""
+    workers: list[float]
+
+    def describe(self) -> str:
+        """Return the figures as text."""
+        servers = f"server {self.server:,.0f} µs"
+        if self.workers:
+            servers = f"coordinator {self.server:,.0f} µs, busiest worker {max(self.workers):,.0f} µs"
+        return f"CPU per event: client {self.client:,.0f} µs, {servers}"
+
+
+@dataclass(frozen=True)
+class OutageDamage:
+    """The effects that a worker's outage must not have."""
+
+    errors_on_other_workers: int
+    lost_heartbeats: int
+    lost_acknowledgements: int
+
+    def describe(self) -> str:
+        """Return the figures as text."""
+        return (
+            f"{self.errors_on_other_workers:,} errors on other workers; "
+            f"{self.lost_heartbeats:,} heartbeats and {self.lost_acknowledgements:,} acknowledgements lost"
+        )
+
+
+@dataclass(frozen=True)
 class Result:
     """The measurements of one run. Latencies are in seconds, CPU is a share of one core, and memory is in bytes."""
 
@@ -46,13 +79,17 @@ class Result:
     rss: int
     bytes_per_node: int
     broadcast: Broadcast | None
+    event_cpu: EventCpu | None = None
+    damage: OutageDamage | None = None
 
     @property
     def series(self) -> str:
         """The name shared by runs that differ only in their size and duration."""
         key = ", ordering key" if self.plan.key else ""
         processes = f", {self.plan.processes} processes" if self.plan.processes > 1 else ""
-        return f"{_NAMES[self.plan.service]}{key}{processes}"
+        names = {None: "", 0: ", single server", 1: ", 1 worker"}
+        workers = names.get(self.plan.workers, f", {self.plan.workers} workers")
+        return f"{_NAMES[self.plan.service]}{key}{processes}{workers}"
 
     def format_cells(self) -> dict[str, str]:
         """Return the figures by column heading."""
@@ -82,10 +119,11 @@ class Result:
     def describe(self) -> str:
         """Return all figures as text."""
         cells = "; ".join(f"{heading}: {cell}" for heading, cell in self.format_cells().items())
+        details = "".join(f"\n  {detail.describe()}" for detail in (self.event_cpu, self.damage) if detail)
         return (
             f"{cells}\n  {self.unfinished:,} commands lost or unfinished, {self.duplicated:,} acknowledged twice; "
             f"{self.marked_lost:,} nodes marked as lost; RSS {self.rss >> 20} MiB; errors {self.errors}; "
-            f"{self.log_records:,} log records"
+            f"{self.log_records:,} log records{details}"
         )
 
 

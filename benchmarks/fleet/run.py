@@ -6,6 +6,7 @@ import multiprocessing
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
@@ -13,10 +14,19 @@ import psycopg
 
 from benchmarks import processes
 from benchmarks.fleet.client import COMMAND_PREFIX, SERVICES, Client, serve
+from benchmarks.fleet.outage import count_lost
 from benchmarks.fleet.plan import LEASE_S, RETRY_WITHIN_S, Plan
-from benchmarks.fleet.report import Broadcast, Result
+from benchmarks.fleet.report import Broadcast, EventCpu, OutageDamage, Result
 from benchmarks.fleet.sample import Sample
-from benchmarks.fleet.server import BundledServer, create_database, start_server
+from benchmarks.fleet.server import (
+    BundledServer,
+    CitusServers,
+    LocalServers,
+    count_workers,
+    create_database,
+    start_citus,
+    start_server,
+)
 
 T = TypeVar("T")
 
@@ -65,34 +75,39 @@ class ClientGroup:
 
 
 def run_fleet(plan: Plan, url: str | None) -> Result:
-    """Run a plan in a scratch database, on the server at `url` or else on a new bundled server."""
+    """Run a plan in a scratch database, on the server at `url` or else on new local servers."""
     with ExitStack() as stack:
-        server = None
+        server: LocalServers | None = None
         if url is None:
-            server = stack.enter_context(start_server())
+            server = stack.enter_context(start_server() if plan.workers is None else start_citus(plan.workers))
             url = server.url
-        url = stack.enter_context(create_database(url))
+        elif plan.service == "library":
+            plan = replace(plan, workers=count_workers(url) or None)
+        url = stack.enter_context(create_database(url, distributed=bool(plan.workers)))
         SERVICES[plan.service].populate(url, plan)
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute("VACUUM ANALYZE")
             if server is not None:
                 connection.execute("CHECKPOINT")
+                if plan.workers:
+                    connection.execute("SELECT run_command_on_workers('CHECKPOINT')")
         return _measure(plan, ClientGroup(stack, url, plan), url, server)
 
 
-def _measure(plan: Plan, clients: ClientGroup, url: str, server: BundledServer | None) -> Result:
+def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | None) -> Result:
     memory = sum(clients.call(Client.connect))
-    metered = None if plan.soak else server  # A restart resets the server's CPU time.
-    server_before = metered.read_cpu() if metered else 0.0
+    pids = [] if server is None or plan.soak or plan.kill_worker else server.pids  # A restart resets the CPU time.
+    servers_before = {pid: processes.cpu(pid) for pid in pids}
     client_before = clients.read_cpu()
     begun = time.monotonic()
     total = _run_traffic(plan, clients, server)
     elapsed = time.monotonic() - begun
-    client_cpu = (clients.read_cpu() - client_before) / elapsed
-    server_cpu = round((metered.read_cpu() - server_before) / elapsed, 3) if metered else None
+    client_seconds = clients.read_cpu() - client_before
+    server_seconds = [processes.cpu(pid) - before for pid, before in servers_before.items()]
+    event_cpu = _divide_cpu(client_seconds, server_seconds, total)
 
     # A claim whose reply was lost comes back only after its lease.
-    patience = LEASE_S + RETRY_WITHIN_S if plan.soak or plan.overload_seconds else _DRAIN_S
+    patience = LEASE_S + RETRY_WITHIN_S if plan.is_disturbed else _DRAIN_S
     deadline = time.monotonic() + patience
     while total.commands.total() + total.failed_sends < plan.commands and time.monotonic() < deadline:
         total = Sample.combine([total, clients.take_sample(after=0.2)])
@@ -103,6 +118,7 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: BundledServer |
         time.sleep(2)
         unfinished, duplicated = _verify(plan, clients, url)
     unfinished = max(unfinished, pending)
+    damage = _assess_outage(clients, url, deadline) if plan.kill_worker else None
     return Result(
         plan=plan,
         holds=total.is_normal and not unfinished and not duplicated,
@@ -114,30 +130,60 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: BundledServer |
         errors=dict(total.errors),
         log_records=total.log_records,
         marked_lost=total.marked_lost,
-        client_cpu=round(client_cpu, 3),
-        server_cpu=server_cpu,
+        client_cpu=round(client_seconds / elapsed, 3),
+        server_cpu=round(sum(server_seconds) / elapsed, 3) if pids else None,
         rss=total.rss,
         bytes_per_node=memory // plan.online,
         broadcast=None if unfinished else _run_broadcast(plan, clients),
+        event_cpu=event_cpu,
+        damage=damage,
     )
 
 
-def _run_traffic(plan: Plan, clients: ClientGroup, server: BundledServer | None) -> Sample:
-    """Take a sample every second, and print the progress of a soak or an overload."""
+def _divide_cpu(client_seconds: float, server_seconds: Sequence[float], sample: Sample) -> EventCpu | None:
+    events = sample.commands.total() + sample.heartbeats.total()
+    if not events or min(server_seconds, default=0) <= 0:
+        return None
+    client, server, *workers = (round(seconds * 1e6 / events, 1) for seconds in (client_seconds, *server_seconds))
+    return EventCpu(client, server, workers)
+
+
+def _assess_outage(clients: ClientGroup, url: str, deadline: float) -> OutageDamage:
+    """Print the calls by worker, and compare the successful ones with the database."""
+    logs = clients.call(Client.read_outage_log)
+    killed = Sample.combine(log.killed for log in logs)
+    others = Sample.combine(log.others for log in logs)
+    for name, sample in (("killed worker", killed), ("other workers", others)):
+        print(f"{name}: {sample.describe_latencies()}; errors {dict(sample.errors)}", flush=True)
+    # Citus completes an interrupted two-phase commit only once a minute.
+    while any(lost := count_lost(url, logs)) and time.monotonic() < deadline:
+        time.sleep(2)
+    return OutageDamage(others.errors.total(), *lost)
+
+
+def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None) -> Sample:
+    """Take a sample every second, and print the progress of a disturbed run."""
     begun = time.monotonic()
     clients.call(Client.start, begun)
     samples: list[Sample] = []
     printed = 0
-    period = 5 if plan.overload_seconds else 60
+    period = 5 if plan.overload_seconds or plan.kill_worker else 60
     for second in range(1, plan.seconds + 1):
         samples.append(clients.take_sample(after=begun + second - time.monotonic()))
-        if (plan.soak or plan.overload_seconds) and second in (printed + period, plan.seconds):
+        if plan.is_disturbed and second in (printed + period, plan.seconds):
             print(f"{time.monotonic() - begun:5.0f} s: {Sample.combine(samples[printed:]).describe()}", flush=True)
             printed = second
-        if plan.soak and server is not None and second == (plan.seconds + 1) // 2:
+        if plan.soak and isinstance(server, BundledServer) and second == (plan.seconds + 1) // 2:
             stopped = time.monotonic()
             server.restart()
             print(f"restarted the server in {time.monotonic() - stopped:.1f} s", flush=True)
+        if plan.kill_worker and isinstance(server, CitusServers):
+            if second == plan.seconds // 3:
+                server.kill_last_worker()
+                print(f"{time.monotonic() - begun:5.0f} s: killed a worker", flush=True)
+            elif second == 2 * plan.seconds // 3:
+                server.start_last_worker()
+                print(f"{time.monotonic() - begun:5.0f} s: restarted the worker", flush=True)
     if plan.overload_seconds:
         during = Sample.combine(samples[plan.overload_start : plan.overload_end])
         print(f"{plan.overload:g} times the rate, {plan.overload_start} to {plan.overload_end} s: {during.describe()}")

@@ -64,10 +64,14 @@ class Sample:
         in_time = all(0 < latency.quantile(0.99) <= MAX_LATENCY_S for latency in (self.commands, self.heartbeats))
         return in_time and not self.errors
 
-    def describe(self) -> str:
-        """Return one line with the latencies, the memory and the errors."""
-        latencies = "; ".join(
+    def describe_latencies(self) -> str:
+        """Return the number and the latency of the commands and of the heartbeats."""
+        return "; ".join(
             f"{latency.total():,} {name}, p50 {latency.quantile(0.5):.3f} s, p99 {latency.quantile(0.99):.3f} s"
             for name, latency in (("commands", self.commands), ("heartbeats", self.heartbeats))
         )
+
+    def describe(self) -> str:
+        """Return one line with the latencies, the memory and the errors."""
+        latencies = self.describe_latencies()
         return f"{latencies}; RSS {self.rss >> 20} MiB; errors {dict(self.errors)}; {self.log_records:,} log records"

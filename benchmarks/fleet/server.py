@@ -1,8 +1,9 @@
-"""The server of a benchmark, and a scratch database for each run."""
+"""The servers of a benchmark, and a scratch database for each run."""
 
 from __future__ import annotations
 
 import tempfile
+import time
 import uuid
 from collections.abc import Generator
 from contextlib import closing, contextmanager
@@ -12,9 +13,11 @@ from urllib.parse import quote, urlencode
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq import PGconn, Ping
 
 from benchmarks import processes
 from mesh_storage.embedded.server import EmbeddedServer
+from tools.citus_cluster import TIMEOUT_S, ClusterError, LocalCluster, citus_database, local_cluster, url_on
 
 
 class BundledServer:
@@ -31,9 +34,10 @@ class BundledServer:
             "postgres", {name: self._server.connect_arguments[name] for name in ("host", "port", "user")}
         )
 
-    def read_cpu(self) -> float:
-        """Return the CPU seconds that the server has used since it last started."""
-        return processes.cpu(int((self._path / "data" / "postmaster.pid").read_text().split()[0]))
+    @property
+    def pids(self) -> list[int]:
+        """The process id of the only postmaster."""
+        return [int((self._path / "data" / "postmaster.pid").read_text().split()[0])]
 
     def restart(self) -> None:
         """Stop the server, which ends all sessions, and start it again."""
@@ -48,6 +52,59 @@ class BundledServer:
         self._server.close()
 
 
+class CitusServers:
+    """A coordinator and its workers with durable commits, which listen on TCP ports."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.url = cluster.url
+        self._servers = [cluster.coordinator, *cluster.workers]
+
+    @property
+    def pids(self) -> list[int]:
+        """The process ids of the postmasters, starting with the coordinator's."""
+        return [server.pid for server in self._servers]
+
+    def kill_last_worker(self) -> None:
+        """Send SIGKILL to all processes of the last worker."""
+        worker = self._servers[-1]
+        processes.kill(worker.pid)
+        worker.kill()  # This reaps the postmaster, which would otherwise keep its lock file valid.
+
+    def start_last_worker(self) -> None:
+        """Start the killed worker, and wait for its crash recovery."""
+        worker = self._servers[-1]
+        worker.start()  # This can return early, because the killed postmaster's lock file still says "ready".
+        deadline = time.monotonic() + TIMEOUT_S
+        while PGconn.ping(url_on(self.url, worker.address).encode()) != Ping.OK:
+            if time.monotonic() > deadline:
+                raise ClusterError(f"the worker did not restart: {worker.log.read_text()}")
+            time.sleep(0.05)
+
+
+LocalServers = BundledServer | CitusServers
+
+
+@contextmanager
+def start_citus(workers: int) -> Generator[CitusServers]:
+    """Start a cluster with 32 shards. For 0 workers, start a plain server of the same PostgreSQL build."""
+    with local_cluster(workers, parameters={"citus.shard_count": "32"}) as cluster:
+        if not workers:
+            _unload_citus(cluster)
+        yield CitusServers(cluster)
+
+
+def _unload_citus(cluster: LocalCluster) -> None:
+    """Restart the coordinator without Citus' hooks and logical WAL, whose cost would flatter the clusters."""
+    with psycopg.connect(cluster.url, autocommit=True) as connection:
+        connection.execute("DROP EXTENSION citus CASCADE")
+        connection.execute("DROP EXTENSION IF EXISTS citus_columnar")
+        ((path,),) = connection.execute("SHOW config_file")
+    with Path(path).open("a") as configuration:
+        configuration.write("shared_preload_libraries = ''\nwal_level = replica\n")
+    cluster.coordinator.kill()
+    cluster.coordinator.start()
+
+
 @contextmanager
 def start_server() -> Generator[BundledServer]:
     """Start a server, and remove its data afterwards."""
@@ -55,10 +112,22 @@ def start_server() -> Generator[BundledServer]:
         yield server
 
 
+def count_workers(url: str) -> int:
+    """Return the number of Citus workers that are registered in the database at `url`."""
+    with psycopg.connect(url) as connection:
+        if not connection.execute("SELECT 1 FROM pg_extension WHERE extname = 'citus'").fetchall():
+            return 0
+        return connection.execute("SELECT DISTINCT groupid FROM pg_dist_node WHERE groupid <> 0").rowcount
+
+
 @contextmanager
-def create_database(url: str) -> Generator[str]:
-    """Yield the URL of a new database on the server at `url`, and drop only that database afterwards."""
+def create_database(url: str, *, distributed: bool = False) -> Generator[str]:
+    """Yield the URL of a new database on the server or cluster at `url`, and drop only that database afterwards."""
     name = f"fleet_benchmark_{uuid.uuid4().hex}"
+    if distributed:
+        with citus_database(url, name) as created:
+            yield created
+        return
     arguments = conninfo_to_dict(url)
     arguments.pop("dbname", None)
     with psycopg.connect(url, autocommit=True) as connection:

@@ -23,11 +23,10 @@ import pytest
 
 import benchmarks
 from benchmarks import __main__ as command
-from benchmarks import direct_calls, disk, distributed, growth, large, limits, page, retention
+from benchmarks import direct_calls, disk, growth, large, limits, page, retention
 from benchmarks.database import durable_database
 from benchmarks.latency_proxy import HOST, latency_proxy
 from benchmarks.report import Report
-from mesh_storage.testing import Databases
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -191,17 +190,6 @@ def test_retention_benchmark_reports_samples_and_purges_old_messages(
     assert last["tables"]["mesh_messages"]["heap"] > 0
     assert last["tables"]["mesh_deliveries"]["indexes"] > 4 * 8192  # Each empty index takes one page.
     assert last["overdue"] < sum(sample["sent"] * 3 for sample in samples), "some have been removed"
-
-
-def test_distributed_benchmark_compares_two_databases(
-    mesh_storage_databases: Databases, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with mesh_storage_databases.fresh() as one, mesh_storage_databases.fresh() as other:
-        distributed.main([one, other, "--rounds", "1"])
-    row = re.compile(r"^\| `(.+)` \| ([\d.]+) ms \| ([\d.]+) ms \| ([\d.]+) \|$", re.MULTILINE)
-    rows = row.findall(capsys.readouterr().out)
-    assert [name for name, *_ in rows] == list(distributed.CALLS)
-    assert all(float(figure) > 0 for _, *figures in rows for figure in figures)
 
 
 def test_scaling_docs_match_recorded_disk_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

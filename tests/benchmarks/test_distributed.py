@@ -1,0 +1,88 @@
+"""Test the benchmarks for Citus. Speed is not asserted, and only the last tests need Citus."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks import distributed
+from benchmarks.distributed_client import OPERATIONS
+from benchmarks.fleet import projection, report
+from benchmarks.fleet.__main__ import main
+from benchmarks.fleet.outage import OutageLog, count_lost
+from benchmarks.fleet.plan import Plan
+from benchmarks.fleet.report import EventCpu
+from benchmarks.fleet.server import start_citus, start_server
+from mesh_storage import MeshStorage, Message
+from mesh_storage.testing import Databases
+from tests.support.processes import ROOT
+
+needs_citus = pytest.mark.skipif(not os.environ.get("CITUS_BIN"), reason="CITUS_BIN is not set")
+
+
+def test_workers_table_projects_from_the_single_server_of_the_same_size(tmp_path: Path) -> None:
+    path = tmp_path / "citus.json"
+    bundled = report.load(ROOT / "benchmarks/fleet.json")[0]
+    report.save(path, bundled)
+    for nodes, server, workers in [(10, 100, []), (10, 200, [50]), (10, 25, [100, 125]), (20, 25, [50])]:
+        plan = Plan("library", nodes, 60, workers=len(workers))
+        report.save(path, replace(bundled, plan=plan, holds=True, event_cpu=EventCpu(9, server, workers)))
+    page = tmp_path / "citus.md"
+    page.write_text(f"{projection.MARKER}\n\n| old |\n")
+    main(["--json", str(path), "--page", str(page)])
+    assert page.read_text().splitlines()[4:] == [
+        "| single server | 10 | yes | 9 µs | 100 µs |  | 1.00 |  |  |",
+        "| 1 | 10 | yes | 9 µs | 200 µs | 50 µs | 0.50 | never | 0.50 |",
+        "| 2 | 10 | yes | 9 µs | 25 µs | 125 µs | 0.80 | 3 workers | 4.00 |",
+        "| 1 | 20 | yes | 9 µs | 25 µs | 50 µs | not measured | not measured | not measured |",
+    ]
+    assert not page.with_suffix(".svg").exists()
+
+
+def test_cost_table_compares_with_the_single_server_and_the_previous_release() -> None:
+    single = {"old": dict.fromkeys(OPERATIONS, (10, 30)), "new": dict.fromkeys(OPERATIONS, (10, 20))}
+    cluster = {"old": dict.fromkeys(OPERATIONS, (50, 50, 50, 50)), "new": dict.fromkeys(OPERATIONS, (10, 5, 2, 3))}
+    table = distributed.format_table({0: single, 2: cluster}, "old")
+    assert table.endswith("| 2 | new | 10.0 µs | 5.0 µs | 5.0 µs | 20.0 µs | 0.250 | 0.100 |")
+
+
+def test_outage_audit_finds_lost_heartbeats_and_acknowledgements(mesh_storage_databases: Databases) -> None:
+    with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
+        storage.node_states.put("node", {"kept": True})
+        storage.messages.send_many(Message(id=id_, from_node="api", to_node=id_, content=b"") for id_ in "ab")
+        (delivery,) = storage.messages.claim("a")
+        storage.messages.ack(delivery, result=b"ok")
+        log = OutageLog(heartbeats={("node", "kept"), ("node", "lost")}, acknowledged={"a", "b", "c"})
+        assert count_lost(url, [log]) == (1, 2)
+
+
+@pytest.mark.slow
+def test_cost_benchmark_measures_every_operation_on_a_single_server() -> None:
+    with start_server() as server:
+        costs = distributed.measure(server, {"new": ROOT}, tasks=4, seconds=0.1)["new"]
+    assert list(costs) == list(OPERATIONS)
+    assert all(client > 0 for client, _ in costs.values())
+
+
+@needs_citus
+@pytest.mark.slow
+def test_fleet_distributes_its_database_on_a_given_coordinator(tmp_path: Path) -> None:
+    path = tmp_path / "citus.json"
+    with start_citus(1) as servers:
+        main(["--nodes", "100", "--seconds", "2", "--url", servers.url, "--json", str(path)])
+    (result,) = report.load(path)
+    assert (result.plan.workers, result.unfinished, result.errors) == (1, 0, {})
+    assert result.broadcast.acknowledged == 95
+
+
+@needs_citus
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_killed_worker_affects_only_its_own_nodes(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--nodes", "300", "--seconds", "9", "--workers", "2", "--kill-worker"])
+    output = capsys.readouterr().out
+    assert "heartbeat: UnavailableError" in output
+    assert " 0 errors on other workers; 0 heartbeats and 0 acknowledgements lost" in output
