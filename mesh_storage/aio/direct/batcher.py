@@ -75,15 +75,16 @@ class AsyncBatcher:
         self._pool.check_caller()
         call.deadline = None if options.timeout is None else now() + options.timeout
         call.shared_failure = None
-        is_sharded = self._pool.shard_map is not None and call.operation.is_sharded
-        worker = self._find_worker(call) if is_sharded else None
+        is_sharded = self._pool.is_distributed and call.operation.is_sharded
+        is_routed = is_sharded and self._pool.shard_map is not None
+        worker = self._find_worker(call) if is_routed else None
         kind = (call.operation, options.durability, options.autocommit, call.deadline is None, worker)
         queue = self._queues.get(kind) or self._queues.setdefault(kind, self._new_queue(call, options, worker))
         if call.state != "running" or call.outcome is not None:  # The previous attempt timed out in its batch.
             await self._wait(call)
         elif queue.is_overloaded:
             raise _reject(call)
-        is_batchable = (worker if is_sharded else call.item) is not None and self._pool.listeners.allow_sharing()
+        is_batchable = (worker if is_routed else call.item) is not None and self._pool.listeners.allow_sharing()
         may_bypass = not queue.senders and not call.is_long_poll
         if call.key is not None and not call.has_key and call.outcome is None:
             call.kind = kind if is_batchable else None

@@ -69,7 +69,7 @@ class DueQuery:
         return due
 
     def _fetch(self, transaction: Transaction) -> Mapping[str, int]:
-        shard_map = load_shard_map(transaction) or self._pool.shard_map
+        shard_map = load_shard_map(transaction)
         if shard_map is not None and self._anchor is None:
             return {}  # A coordinator only provides the map of the shards.
         names = self._take_unchecked(shard_map)
