@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import logging
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -82,4 +83,5 @@ async def _measure(url: str, pids: Sequence[int], tasks: int, seconds: float) ->
 if __name__ == "__main__":
     if Path(mesh_storage.__file__).parents[1] != Path.cwd():
         sys.exit(f"imported {mesh_storage.__file__} instead of the release in {Path.cwd()}: check PYTHONPATH")
+    logging.disable(logging.WARNING)  # A saturated pool would log every call as slow.
     print(json.dumps(asyncio.run(_measure(**json.load(sys.stdin)))))

@@ -79,7 +79,10 @@ def run_fleet(plan: Plan, url: str | None) -> Result:
     with ExitStack() as stack:
         server: LocalServers | None = None
         if url is None:
-            server = stack.enter_context(start_server() if plan.workers is None else start_citus(plan.workers))
+            if plan.workers is None:
+                server = stack.enter_context(start_server())
+            else:
+                server = stack.enter_context(start_citus(plan.workers))
             url = server.url
         elif plan.service == "library":
             plan = replace(plan, workers=count_workers(url) or None)
