@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 from typing import Any
@@ -20,7 +21,11 @@ def waiting(storage: MeshStorage) -> int:
     """Count the sessions waiting for a lock. Use a new transaction, because pg_stat_activity is cached in each."""
     with storage.begin(read_only=True) as beside:
         waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
-        return int(beside.session.execute(text(waits)).scalar_one())
+        count = int(beside.session.execute(text(waits)).scalar_one())
+        if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1":
+            on_workers = text("SELECT result::int FROM run_command_on_workers(:waits)")
+            count += sum(beside.session.scalars(on_workers, {"waits": waits}))
+        return count
 
 
 def against(
