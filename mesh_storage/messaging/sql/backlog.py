@@ -90,14 +90,16 @@ def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[i
 
 
 def _redrive(condition: str) -> Statement:
-    # Citus sends a SELECT to the shard as a whole. It would split a top-level UPDATE, and then misread the locked rows.
+    # If the UPDATE read the clock itself, Citus would split the statement, and then misread the locked rows.
     return statement(
         f"""
         WITH dead AS MATERIALIZED (
-            SELECT message_id FROM mesh_deliveries WHERE receiver = :receiver AND {condition} {LOCK_IN_ORDER}
+            SELECT message_id, {CLOCK_TIMESTAMP} AS moment FROM mesh_deliveries
+            WHERE receiver = :receiver AND {condition} {LOCK_IN_ORDER}
         ), redriven AS (
             UPDATE mesh_deliveries
-            SET state = 'queued', attempts = 0, available_at = {CLOCK_TIMESTAMP}, reason = NULL, dead_at = NULL
+            SET state = 'queued', attempts = 0, reason = NULL, dead_at = NULL,
+                available_at = (SELECT moment FROM dead LIMIT 1)
             WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM dead)) RETURNING 1
         )
         SELECT count(*) FROM redriven
