@@ -24,7 +24,7 @@ class AsyncConsumerRouting:
     def __init__(self, pool: AsyncPool, receivers: list[str]) -> None:
         self._pool = pool
         self._receivers = receivers
-        self._placement = Placement([])
+        self._placement: Placement = Placement([])
         self._groups = {0: receivers}
         self._turn = 0
         self.spans_workers = False

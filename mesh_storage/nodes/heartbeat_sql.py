@@ -7,9 +7,9 @@ from mesh_storage.models import NodeState
 from mesh_storage.models.column_types import in_python
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types.timestamps import MIN_TIME
-from mesh_storage.sharding.values_insert import ValuesInsert
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
+from mesh_storage.tables.values_insert import ValuesInsert
 
 NODE_STATES = KeyValueStatements(NodeState, ", lost_at = NULL")
 _COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)

@@ -13,6 +13,10 @@ from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sharding.text_hash import hash_text
 
+IS_DISTRIBUTED = Statement(
+    "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
+)
+"""Selects whether message ids are unique only per receiver, which is the case in a distributed database."""
 FEATURES = Statement(
     """
     SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, has_function_privilege(

@@ -26,7 +26,7 @@ class ConsumerRouting:
     def __init__(self, pool: Pool, receivers: list[str]) -> None:
         self._pool = pool
         self._receivers = receivers
-        self._placement = Placement([])
+        self._placement: Placement = Placement([])
         self._groups = {0: receivers}
         self._turn = 0
         self.spans_workers = False

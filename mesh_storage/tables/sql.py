@@ -16,9 +16,9 @@ from mesh_storage.models.inspection import attribute_names, columns_of, table_of
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.postgres.types.value_size import CallTooLargeError
-from mesh_storage.sharding.values_insert import ValuesInsert
 from mesh_storage.tables import validation
 from mesh_storage.tables.row_loader import Loader, M
+from mesh_storage.tables.values_insert import ValuesInsert
 
 # Use `clock_timestamp()`, because `now()` returns the transaction's start time. The call is wrapped in a subquery, so
 # that it is evaluated only once per statement. Citus also accepts the subquery form in an UPDATE.

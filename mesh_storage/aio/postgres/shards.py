@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
-from mesh_storage.sharding.shard_map import FEATURES, SHARDS, ShardMap
+from mesh_storage.sharding.shard_map import FEATURES, IS_DISTRIBUTED, SHARDS, ShardMap
 from mesh_storage.util.clock import now
 
 _MAX_AGE_S = 2.0

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 from weakref import WeakMethod
 
 from mesh_storage.aio.concurrency import AsyncPeriodicTask, join_owned, start, wait_at_most
@@ -20,9 +20,6 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage.util.clock import now
-
-if TYPE_CHECKING:  # The pool imports this module.
-    from mesh_storage.aio.postgres.pool import AsyncPool
 
 logger = logging.getLogger("mesh_storage")
 
@@ -38,10 +35,20 @@ _MAX_AGE_S = 1.0
 _WATCH_INTERVAL_S = 0.5
 
 
+class _ProbePool(Protocol):
+    """The part of a connection pool that probes use."""
+
+    closed: bool
+
+    async def acquire(self, options: TransactionOptions) -> AsyncTransaction: ...
+
+    async def close(self) -> None: ...
+
+
 class _Probe:
     """One query to one worker, which runs in the background."""
 
-    def __init__(self, pool: AsyncPool, receiver: str, *, had_failed: bool) -> None:
+    def __init__(self, pool: _ProbePool, receiver: str, *, had_failed: bool) -> None:
         self.started_at = now()
         self.had_failed = had_failed
         """Whether the worker's previous probe failed."""
@@ -49,7 +56,7 @@ class _Probe:
         self.transaction: AsyncTransaction | None = None
         self.task = start(pool, self._run, pool, receiver)
 
-    async def _run(self, pool: AsyncPool, receiver: str) -> None:
+    async def _run(self, pool: _ProbePool, receiver: str) -> None:
         try:
             async with await pool.acquire(_PROBING) as self.transaction:
                 if not pool.closed:
@@ -69,9 +76,9 @@ class _Probe:
 class AsyncWorkerMonitor:
     """Probes workers on demand for all users of one pool, with at most one connection per worker."""
 
-    def __init__(self, create_pool: Callable[[], AsyncPool]) -> None:
+    def __init__(self, create_pool: Callable[[], _ProbePool]) -> None:
         self._create_pool = create_pool
-        self._pool: AsyncPool | None = None
+        self._pool: _ProbePool | None = None
         self._probes: dict[int, _Probe] = {}
         self._lock = threading.Lock()
         self._is_closed = False

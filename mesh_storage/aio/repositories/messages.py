@@ -31,6 +31,7 @@ from mesh_storage.models.undo_log import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.sharding.shard_map import IS_DISTRIBUTED
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
@@ -536,7 +537,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
 
         A stale cached value could cause a valid message to be rejected.
         """
-        return bool(await self._fetch_value(enqueue_sql.IS_DISTRIBUTED))
+        return bool(await self._fetch_value(IS_DISTRIBUTED))
 
 
 def _other_receivers_error() -> InvalidInputError:

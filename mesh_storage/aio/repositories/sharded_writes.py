@@ -12,7 +12,7 @@ from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.messaging.sql import sharded as sql
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.sharding.shard_map import ShardMap
-from mesh_storage.sharding.values_insert import ValuesInsert
+from mesh_storage.tables.values_insert import ValuesInsert
 
 Columns = dict[str, list[Any]]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.sql.claim import DISTRIBUTED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
 from mesh_storage.messaging.types import distinct_names
 from mesh_storage.postgres.statement import Statement
@@ -189,11 +188,6 @@ SEND_EACH = {keyed: _send_each(keyed=keyed) for keyed in (False, True)}
 
 The dictionary key is True if the messages have ordering keys. Each ordering group may then occur only once, and each
 row ends with the ordering key of the stored delivery.
-"""
-IS_DISTRIBUTED = statement(DISTRIBUTED)
-"""Returns whether message ids are unique only per receiver, which is the case in a distributed database.
-
-Citus cannot lock rows of several receivers in one query, so it does not accept SKIP LOCKED in such a query.
 """
 
 

@@ -4,7 +4,7 @@ from mesh_storage.messaging.sql.claim import MESSAGE_COLUMNS
 from mesh_storage.messaging.sql.common import statement
 from mesh_storage.messaging.sql.enqueue import reuse_orphan
 from mesh_storage.messaging.sql.store import NOW, SELECT_DIGEST
-from mesh_storage.sharding.values_insert import ValuesInsert
+from mesh_storage.tables.values_insert import ValuesInsert
 
 
 def _insert_messages(*, queued: bool) -> ValuesInsert:

@@ -4,8 +4,7 @@
 
 from __future__ import annotations
 
-from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
-from mesh_storage.sharding.shard_map import FEATURES, SHARDS, ShardMap
+from mesh_storage.sharding.shard_map import FEATURES, IS_DISTRIBUTED, SHARDS, ShardMap
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.util.clock import now
 

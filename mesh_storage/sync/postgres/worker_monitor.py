@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 from weakref import WeakMethod
 
 from mesh_storage.errors import MeshStorageError
@@ -22,9 +22,6 @@ from mesh_storage.sync.concurrency import PeriodicTask, join_owned, start, wait_
 from mesh_storage.sync.postgres.deadline_connection import ACTIVE
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.util.clock import now
-
-if TYPE_CHECKING:  # The pool imports this module.
-    from mesh_storage.sync.postgres.pool import Pool
 
 logger = logging.getLogger("mesh_storage")
 
@@ -40,10 +37,20 @@ _MAX_AGE_S = 1.0
 _WATCH_INTERVAL_S = 0.5
 
 
+class _ProbePool(Protocol):
+    """The part of a connection pool that probes use."""
+
+    closed: bool
+
+    def acquire(self, options: TransactionOptions) -> Transaction: ...
+
+    def close(self) -> None: ...
+
+
 class _Probe:
     """One query to one worker, which runs in the background."""
 
-    def __init__(self, pool: Pool, receiver: str, *, had_failed: bool) -> None:
+    def __init__(self, pool: _ProbePool, receiver: str, *, had_failed: bool) -> None:
         self.started_at = now()
         self.had_failed = had_failed
         """Whether the worker's previous probe failed."""
@@ -51,7 +58,7 @@ class _Probe:
         self.transaction: Transaction | None = None
         self.task = start(pool, self._run, pool, receiver)
 
-    def _run(self, pool: Pool, receiver: str) -> None:
+    def _run(self, pool: _ProbePool, receiver: str) -> None:
         try:
             with pool.acquire(_PROBING) as self.transaction:
                 if not pool.closed:
@@ -71,9 +78,9 @@ class _Probe:
 class WorkerMonitor:
     """Probes workers on demand for all users of one pool, with at most one connection per worker."""
 
-    def __init__(self, create_pool: Callable[[], Pool]) -> None:
+    def __init__(self, create_pool: Callable[[], _ProbePool]) -> None:
         self._create_pool = create_pool
-        self._pool: Pool | None = None
+        self._pool: _ProbePool | None = None
         self._probes: dict[int, _Probe] = {}
         self._lock = threading.Lock()
         self._is_closed = False

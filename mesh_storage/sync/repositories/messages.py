@@ -28,6 +28,7 @@ from mesh_storage.models.undo_log import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.sharding.shard_map import IS_DISTRIBUTED
 from mesh_storage.sync.repositories.base import Paginator
 from mesh_storage.sync.repositories.delivery_queue import DeliveryQueue
 from mesh_storage.sync.repositories.maintenance import Maintenance
@@ -536,7 +537,7 @@ class MessageRepository(DeliveryQueue):
 
         A stale cached value could cause a valid message to be rejected.
         """
-        return bool(self._fetch_value(enqueue_sql.IS_DISTRIBUTED))
+        return bool(self._fetch_value(IS_DISTRIBUTED))
 
 
 def _other_receivers_error() -> InvalidInputError:

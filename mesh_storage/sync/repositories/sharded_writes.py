@@ -12,9 +12,9 @@ from typing import Any
 from mesh_storage.messaging.sql import sharded as sql
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.sharding.shard_map import ShardMap
-from mesh_storage.sharding.values_insert import ValuesInsert
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.tables.values_insert import ValuesInsert
 
 Columns = dict[str, list[Any]]
 
