@@ -25,10 +25,14 @@ BEGIN
     EXECUTE format($create$
         CREATE OR REPLACE FUNCTION mesh_delivery_numbers(amount integer) RETURNS bigint[]
         LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L
-    $create$, format(
-        'BEGIN RETURN ARRAY(SELECT nextval(%L) FROM generate_series(1, least(amount, 10000))); END',
-        pg_get_serial_sequence('mesh_deliveries', 'seq')
-    ));
+    $create$, format($body$
+        BEGIN
+            IF NOT has_table_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user), %L, 'INSERT') THEN
+                RAISE insufficient_privilege USING MESSAGE = 'permission denied for table mesh_deliveries';
+            END IF;
+            RETURN ARRAY(SELECT nextval(%L) FROM generate_series(1, least(amount, 10000)));
+        END
+    $body$, quote_ident(current_schema()) || '.mesh_deliveries', pg_get_serial_sequence('mesh_deliveries', 'seq')));
 
     CREATE OR REPLACE FUNCTION mesh_limit_lock_waits(wait_ms integer) RETURNS void LANGUAGE plpgsql AS $$
     BEGIN

@@ -19,9 +19,12 @@ IS_DISTRIBUTED = Statement(
 """Selects whether message ids are unique only per receiver, which is the case in a distributed database."""
 FEATURES = Statement(
     """
-    SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, has_function_privilege(
-        CAST(to_regproc('mesh_worker_poll') AS oid), 'EXECUTE'
-    ) IS TRUE
+    SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, bool_and(
+        has_function_privilege(CAST(to_regproc('mesh_' || name) AS oid), 'EXECUTE') IS TRUE
+    ) FROM unnest(ARRAY[
+        'worker_put_states', 'worker_merge_states', 'worker_send', 'worker_claim', 'worker_ack', 'worker_poll',
+        'delivery_numbers', 'limit_lock_waits'
+    ]) AS name
     """
 )
 """Selects whether Citus is installed, and whether the role may call the worker functions."""

@@ -91,6 +91,11 @@ class UnitOfWorkContext(AbstractContextManager[UnitOfWork]):
         if telemetry is not None:
             telemetry.end(error)
 
+    def shorten_timeout(self, seconds: float) -> None:
+        """Deduct time that the caller has waited before the block."""
+        if self._options.timeout is not None:
+            self._options = self._options._replace(timeout=max(0.001, round(self._options.timeout - seconds, 3)))
+
     def note_commit(self, error: MeshStorageError) -> None:
         """Report to telemetry that the unit of work failed after it may have committed a write."""
         if self._telemetry is not None:

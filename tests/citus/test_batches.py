@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import count
 
+import psycopg
 import pytest
 
 from mesh_storage import StorageTimeoutError, UnavailableError
@@ -78,6 +79,7 @@ def test_failed_worker_affects_only_its_own_receivers_and_nodes(cluster, storage
             for name in lost_nodes:
                 threads.submit(storage.node_states.put, name, {})
                 threads.submit(storage.node_states.find, name)
+                threads.submit(storage.messages.backlog, lost_receiver)
                 threads.submit(storage.messages.store, message(lost_receiver))
             with pytest.raises((UnavailableError, StorageTimeoutError)):
                 storage.with_options(timeout=3).node_states.merge(lost_nodes[0], {})
@@ -91,6 +93,22 @@ def test_failed_worker_affects_only_its_own_receivers_and_nodes(cluster, storage
             assert not patient.done()
         sent = storage.with_options(within=30).messages.send(message(lost_receiver))
         assert [delivery.message.id for delivery in patient.result()] == [sent.id]
+
+
+def test_claim_that_times_out_on_a_frozen_worker_releases_its_lease(cluster, storage):
+    receiver = cluster.receiver_on(cluster.workers[0])
+    storage.messages.send(message(receiver))
+    with started(storage, [partial(storage.messages.claim, cluster.receiver_on(cluster.workers[1]), wait=5)]) as polls:
+        with cluster.frozen(cluster.workers[0]):
+            with pytest.raises(StorageTimeoutError):
+                storage.with_options(timeout=0.5).messages.claim(receiver, lease=600)
+            assert polls[0].result() == []
+        assert [delivery.attempts for delivery in storage.messages.claim(receiver, wait=10)] == [1]
+
+
+def test_only_a_sender_may_draw_delivery_numbers(cluster):
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        sql(cluster.url(username=cluster.create_role("stranger")), "SELECT mesh_delivery_numbers(1)")
 
 
 def test_long_poll_raises_if_its_worker_is_still_down_at_the_end(cluster, storage):

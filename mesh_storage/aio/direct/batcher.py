@@ -13,6 +13,7 @@ from mesh_storage.aio.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
 from mesh_storage.aio.direct.call import AsyncCall, SharedFailure, copy_error
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.direct.key_order import AsyncKeyOrder
+from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.batching.methods import BatchedMethods
@@ -42,6 +43,7 @@ class AsyncBatcher:
         self.methods = BatchedMethods(pool.sessions)
         self._pool = pool
         self._in_flight = in_flight
+        self._worker_slots = AsyncWorkerSlots(pool)
         self._lock_timeout = settings.lock_timeout or YEAR_S
         self._statement_timeout = settings.statement_timeout or YEAR_S
         self.after_fork()
@@ -52,8 +54,6 @@ class AsyncBatcher:
         self._lock, self._keys = threading.Lock(), AsyncKeyOrder()
         self._alarms = AsyncAlarms()
         self._queues: dict[Hashable, AsyncBatchQueue] = {}
-        self._worker_slots: dict[int, AsyncFairSemaphore] = {}
-        """Limits the batches of each Citus worker, so that an unresponsive worker cannot occupy the whole pool."""
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
         self._bypassing: set[AsyncCall] = set()
         """The calls that have bypassed an idle queue. A single-row statement in the caller's own thread or task is
@@ -68,7 +68,7 @@ class AsyncBatcher:
         """Return False for a call that is alone and has no order to keep, which saves a single caller's CPU time."""
         if self._in_flight.callers or call.key is not None or call.is_long_poll or not self._max_bypassing:
             return True
-        return self._pool.observer is not None or not self._pool.listeners.allow_sharing()
+        return self._pool.is_distributed or self._pool.observer is not None or not self._pool.listeners.allow_sharing()
 
     async def attempt(self, call: AsyncCall, options: TransactionOptions, separately: Separately) -> Any:
         """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt."""
@@ -84,7 +84,8 @@ class AsyncBatcher:
             await self._wait(call)
         elif queue.is_overloaded:
             raise _reject(call)
-        is_batchable = (worker if is_routed else call.item) is not None and self._pool.listeners.allow_sharing()
+        has_queue = worker is not None if is_routed else call.item is not None
+        is_batchable = has_queue and self._pool.listeners.allow_sharing()
         may_bypass = not queue.senders and not call.is_long_poll
         if call.key is not None and not call.has_key and call.outcome is None:
             call.kind = kind if is_batchable else None
@@ -171,9 +172,7 @@ class AsyncBatcher:
                 del outcome  # The error's traceback refers to this frame.
         if outcome == "locked":
             return await self._wait_for_row(call, separately)
-        if (
-            outcome == "sharded"
-        ):  # The batch has loaded the map of the shards, so the call now finds its worker's queue.
+        if outcome == "sharded":  # The batch has loaded the shard map, so the call now finds its worker's queue.
             remaining = None if call.deadline is None else max(0.001, call.deadline - now())
             return await self.attempt(call, options._replace(timeout=remaining), separately)
         return await (self._fall_back(call, separately) if call.operation.drains_queue else separately(call, None))
@@ -244,9 +243,7 @@ class AsyncBatcher:
         # delegates only in autocommit mode, so a worker's batch outlives its callers' deadlines instead.
         may_leak = given.timeout is not None and call.operation.drains_queue and worker is None
         autocommit = writes and given.autocommit and not may_leak
-        slots = None
-        if worker is not None:
-            slots = self._worker_slots.setdefault(worker, AsyncFairSemaphore(max(1, self._pool.size // 3)))
+        slots = None if worker is None else self._worker_slots.get(worker)
         options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
         return AsyncBatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, slots)
 

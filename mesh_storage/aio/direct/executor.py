@@ -8,11 +8,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from mesh_storage.aio.direct.batcher import AsyncBatcher
-from mesh_storage.aio.direct.call import AsyncCall
+from mesh_storage.aio.direct.call import AsyncCall, MethodCall
 from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
+from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
@@ -21,6 +22,7 @@ from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.sharding.call_routing import SHARDED_REPOSITORIES, find_worker
 from mesh_storage.tables.call_modes import CallMode, is_idempotent
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
@@ -93,6 +95,9 @@ class AsyncCallExecutor:
                         durability=options.durability, timeout=retry.timeout(), autocommit=options.autocommit
                     )
                 try:
+                    if batcher is None and self.shared.pool.is_distributed:
+                        context = self._context(storage, mode or call.mode, retry)
+                        return await self._attempt_on_worker(context, work, options.timeout)
                     if batcher is None:
                         return await _attempt(self._context(storage, mode or call.mode, retry), work)
                     if self.shared.pool.observer is not None:
@@ -157,6 +162,8 @@ class AsyncCallExecutor:
         if pool.observer is not None:
             context.is_observed = False  # `_observed` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
+        if lock_timeout_ms is None and pool.is_distributed:
+            return await self._attempt_on_worker(context, call, options.timeout)
         if lock_timeout_ms is None:
             return await _attempt(context, call)
 
@@ -165,6 +172,29 @@ class AsyncCallExecutor:
             return call(uow)
 
         return await _attempt(context, probe)
+
+    async def _attempt_on_worker(self, context: AsyncUnitOfWorkContext, work: Work[T], timeout: float | None) -> T:
+        """Make an unbatched attempt in a distributed database, within its worker's share of the pool."""
+        started = now()
+        worker = await self._find_worker(work, timeout)
+        if worker is None:
+            return await _attempt(context, work)
+        async with self.shared.worker_slots.hold(worker, timeout):
+            context.shorten_timeout(now() - started)
+            return await _attempt(context, work)
+
+    async def _find_worker(self, call: object, timeout: float | None) -> int | None:
+        if not isinstance(call, (AsyncCall, MethodCall)) or call.repository.name not in SHARDED_REPOSITORIES:
+            return None
+        pool = self.shared.pool
+        shard_map = pool.shard_map
+        if now() >= pool.shard_map_expires_at:
+            async with await pool.acquire(TransactionOptions(read_only=True, timeout=timeout)) as transaction:
+                shard_map = await load_shard_map(transaction)
+        if shard_map is None or call.repository.model is not None:
+            return None
+        method = getattr(call.repository.kind, call.method)
+        return find_worker(shard_map, call.repository.name, method, call.args, call.kwargs)
 
     def unconnected(self) -> AsyncUnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from mesh_storage.aio.direct.batcher import AsyncBatcher
 from mesh_storage.aio.direct.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
+from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
@@ -21,3 +22,5 @@ class AsyncSharedState:
         self.poller = AsyncDeliveryPoller(pool, self.in_flight)
         self.releases = AsyncFairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
+        self.worker_slots = AsyncWorkerSlots(pool)
+        """The slots of unbatched calls. Batches have their own, because these calls may wait for row locks."""

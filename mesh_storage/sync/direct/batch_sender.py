@@ -20,6 +20,7 @@ from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 from mesh_storage.sync.direct.call import Call, Outcome, copy_error
+from mesh_storage.sync.direct.worker_slots import NO_FREE_SLOT
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
@@ -50,6 +51,8 @@ class BatchSender:
     ) -> None:
         self._worker_slots = worker_slots
         """If the batches go to a Citus worker, the connections that all batches for this worker may use."""
+        self._must_finish = worker_slots is not None and options.autocommit
+        """A stalled worker would still commit a cancelled batch later, and leak leases or overwrite newer values."""
         self._pool = pool
         self._operation = operation
         self._options = options
@@ -63,8 +66,7 @@ class BatchSender:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
         slots = self._worker_slots
         if slots is not None and not (slots.try_acquire() or slots.acquire(self._pool.timeout)):
-            message = f"{self._operation.name} was not sent, because its Citus worker is not responding; see health()"
-            self._fail(take(), UnavailableError(message))
+            self._fail(take(), UnavailableError(NO_FREE_SLOT))
             return
         try:
             self._send(take, _LOCK_TIMEOUT_MS)
@@ -112,7 +114,7 @@ class BatchSender:
     def abort(self) -> None:
         """Cancel the running statement from another thread or task."""
         with self._connection_lock:
-            if self._connection is not None:
+            if self._connection is not None and not self._must_finish:
                 # A delayed write could still run after a disconnect, and overwrite a later write or leak a lease.
                 self._connection.abort(disconnect=not self._operation.writes)
                 self._connection = None
@@ -122,9 +124,8 @@ class BatchSender:
             self._connection = None
 
     def _reason_against(self, transaction: Transaction, calls: list[Call]) -> Outcome | None:
-        # Give up on an unresponsive server when the last caller does, unless that could leave leases without a holder.
-        must_finish = self._operation.drains_queue and self._options.autocommit
-        if calls and calls[0].deadline is not None and not must_finish:
+        # Give up on an unresponsive server when the last caller does.
+        if calls and calls[0].deadline is not None and not self._must_finish:
             transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
         if self._operation.is_sharded and load_shard_map(transaction) and self._worker_slots is None:
             return "sharded"

@@ -22,6 +22,7 @@ from mesh_storage.sync.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
 from mesh_storage.sync.direct.call import Call, SharedFailure, copy_error
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.direct.key_order import KeyOrder
+from mesh_storage.sync.direct.worker_slots import WorkerSlots
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
 from mesh_storage.util.clock import now
@@ -44,6 +45,7 @@ class Batcher:
         self.methods = BatchedMethods(pool.sessions)
         self._pool = pool
         self._in_flight = in_flight
+        self._worker_slots = WorkerSlots(pool)
         self._lock_timeout = settings.lock_timeout or YEAR_S
         self._statement_timeout = settings.statement_timeout or YEAR_S
         self.after_fork()
@@ -54,8 +56,6 @@ class Batcher:
         self._lock, self._keys = threading.Lock(), KeyOrder()
         self._alarms = Alarms()
         self._queues: dict[Hashable, BatchQueue] = {}
-        self._worker_slots: dict[int, FairSemaphore] = {}
-        """Limits the batches of each Citus worker, so that an unresponsive worker cannot occupy the whole pool."""
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
         self._bypassing: set[Call] = set()
         """The calls that have bypassed an idle queue. A single-row statement in the caller's own thread or task is
@@ -70,7 +70,7 @@ class Batcher:
         """Return False for a call that is alone and has no order to keep, which saves a single caller's CPU time."""
         if self._in_flight.callers or call.key is not None or call.is_long_poll or not self._max_bypassing:
             return True
-        return self._pool.observer is not None or not self._pool.listeners.allow_sharing()
+        return self._pool.is_distributed or self._pool.observer is not None or not self._pool.listeners.allow_sharing()
 
     def attempt(self, call: Call, options: TransactionOptions, separately: Separately) -> Any:
         """Make one attempt at a call, and return its result. The caller must call `leave` after the last attempt."""
@@ -86,7 +86,8 @@ class Batcher:
             self._wait(call)
         elif queue.is_overloaded:
             raise _reject(call)
-        is_batchable = (worker if is_routed else call.item) is not None and self._pool.listeners.allow_sharing()
+        has_queue = worker is not None if is_routed else call.item is not None
+        is_batchable = has_queue and self._pool.listeners.allow_sharing()
         may_bypass = not queue.senders and not call.is_long_poll
         if call.key is not None and not call.has_key and call.outcome is None:
             call.kind = kind if is_batchable else None
@@ -173,9 +174,7 @@ class Batcher:
                 del outcome  # The error's traceback refers to this frame.
         if outcome == "locked":
             return self._wait_for_row(call, separately)
-        if (
-            outcome == "sharded"
-        ):  # The batch has loaded the map of the shards, so the call now finds its worker's queue.
+        if outcome == "sharded":  # The batch has loaded the shard map, so the call now finds its worker's queue.
             remaining = None if call.deadline is None else max(0.001, call.deadline - now())
             return self.attempt(call, options._replace(timeout=remaining), separately)
         return self._fall_back(call, separately) if call.operation.drains_queue else separately(call, None)
@@ -246,9 +245,7 @@ class Batcher:
         # delegates only in autocommit mode, so a worker's batch outlives its callers' deadlines instead.
         may_leak = given.timeout is not None and call.operation.drains_queue and worker is None
         autocommit = writes and given.autocommit and not may_leak
-        slots = None
-        if worker is not None:
-            slots = self._worker_slots.setdefault(worker, FairSemaphore(max(1, self._pool.size // 3)))
+        slots = None if worker is None else self._worker_slots.get(worker)
         options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
         return BatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, slots)
 

@@ -73,7 +73,7 @@ class DeliveryPoller:
         return receivers in self._idle and clock.now() < self._idle_until
 
     def find_query(self, receivers: tuple[str, ...]) -> DueQuery:
-        """Return the query whose outcome applies to a wait. Among several workers, that is the healthiest one."""
+        """Return the query whose outcome applies to a wait. A permanent error wins, and then the latest success."""
         placement = self._placement
         if placement is None or self._query.failure is not None:
             return self._query

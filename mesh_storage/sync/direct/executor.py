@@ -14,12 +14,14 @@ from mesh_storage.postgres.replication.routing import ReplicaRequirements
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.sharding.call_routing import SHARDED_REPOSITORIES, find_worker
 from mesh_storage.sync.direct.batcher import Batcher
-from mesh_storage.sync.direct.call import Call
+from mesh_storage.sync.direct.call import Call, MethodCall
 from mesh_storage.sync.direct.shared import SharedState
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.postgres.lazy_transaction import LazyTransaction
 from mesh_storage.sync.postgres.replicas import ReplicaReader
+from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
 from mesh_storage.tables.call_modes import CallMode, is_idempotent
@@ -94,6 +96,9 @@ class CallExecutor:
                         durability=options.durability, timeout=retry.timeout(), autocommit=options.autocommit
                     )
                 try:
+                    if batcher is None and self.shared.pool.is_distributed:
+                        context = self._context(storage, mode or call.mode, retry)
+                        return self._attempt_on_worker(context, work, options.timeout)
                     if batcher is None:
                         return _attempt(self._context(storage, mode or call.mode, retry), work)
                     if self.shared.pool.observer is not None:
@@ -156,6 +161,8 @@ class CallExecutor:
         if pool.observer is not None:
             context.is_observed = False  # `_observed` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
+        if lock_timeout_ms is None and pool.is_distributed:
+            return self._attempt_on_worker(context, call, options.timeout)
         if lock_timeout_ms is None:
             return _attempt(context, call)
 
@@ -164,6 +171,29 @@ class CallExecutor:
             return call(uow)
 
         return _attempt(context, probe)
+
+    def _attempt_on_worker(self, context: UnitOfWorkContext, work: Work[T], timeout: float | None) -> T:
+        """Make an unbatched attempt in a distributed database, within its worker's share of the pool."""
+        started = now()
+        worker = self._find_worker(work, timeout)
+        if worker is None:
+            return _attempt(context, work)
+        with self.shared.worker_slots.hold(worker, timeout):
+            context.shorten_timeout(now() - started)
+            return _attempt(context, work)
+
+    def _find_worker(self, call: object, timeout: float | None) -> int | None:
+        if not isinstance(call, (Call, MethodCall)) or call.repository.name not in SHARDED_REPOSITORIES:
+            return None
+        pool = self.shared.pool
+        shard_map = pool.shard_map
+        if now() >= pool.shard_map_expires_at:
+            with pool.acquire(TransactionOptions(read_only=True, timeout=timeout)) as transaction:
+                shard_map = load_shard_map(transaction)
+        if shard_map is None or call.repository.model is not None:
+            return None
+        method = getattr(call.repository.kind, call.method)
+        return find_worker(shard_map, call.repository.name, method, call.args, call.kwargs)
 
     def unconnected(self) -> UnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""

@@ -8,6 +8,7 @@ from mesh_storage.settings import Settings
 from mesh_storage.sync.direct.batcher import Batcher
 from mesh_storage.sync.direct.delivery_poller import DeliveryPoller
 from mesh_storage.sync.direct.in_flight import InFlight
+from mesh_storage.sync.direct.worker_slots import WorkerSlots
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replicas
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
@@ -23,3 +24,5 @@ class SharedState:
         self.poller = DeliveryPoller(pool, self.in_flight)
         self.releases = FairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
+        self.worker_slots = WorkerSlots(pool)
+        """The slots of unbatched calls. Batches have their own, because these calls may wait for row locks."""

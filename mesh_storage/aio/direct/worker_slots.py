@@ -1,0 +1,43 @@
+"""Limit the connections that direct calls use for each Citus worker, so that one that hangs cannot fill the pool."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
+from mesh_storage.errors import StorageTimeoutError, UnavailableError
+from mesh_storage.util.fork_safety import renew_after_fork
+
+NO_FREE_SLOT = "the call was not sent, because its Citus worker is busy or not responding; check health() and pool_size"
+
+
+class AsyncWorkerSlots:
+    """A third of a pool's connections for each worker."""
+
+    def __init__(self, pool: AsyncPool) -> None:
+        self._pool = pool
+        self.after_fork()
+        renew_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Start with all slots free."""
+        self._semaphores: dict[int, AsyncFairSemaphore] = {}
+
+    def get(self, worker: int) -> AsyncFairSemaphore:
+        """Return the slots of one worker."""
+        return self._semaphores.setdefault(worker, AsyncFairSemaphore(max(1, self._pool.size // 3)))
+
+    @asynccontextmanager
+    async def hold(self, worker: int, timeout: float | None) -> AsyncGenerator[None]:
+        """Hold one of a worker's slots during the block."""
+        slots = self.get(worker)
+        limit = min(self._pool.timeout, timeout or math.inf)
+        if not slots.try_acquire() and not await slots.acquire(limit):
+            raise (StorageTimeoutError if limit == timeout else UnavailableError)(NO_FREE_SLOT, retryable=True)
+        try:
+            yield
+        finally:
+            slots.release()
