@@ -27,7 +27,7 @@ def hash_text(text: str) -> int:
     a, b, c = a + x, b + y, c + (z << 8)
     for bits in (14, 11, 25, 16, 4, 14, 24):
         a, b, c = b, (c ^ b) - _rotate(b, bits), a
-    return (b + 2**31) % 2**32 - 2**31
+    return int(b + 2**31) % 2**32 - 2**31
 
 
 def _rotate(word: int, bits: int) -> int:

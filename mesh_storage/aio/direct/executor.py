@@ -95,11 +95,13 @@ class AsyncCallExecutor:
                         durability=options.durability, timeout=retry.timeout(), autocommit=options.autocommit
                     )
                 try:
-                    if batcher is None and self.shared.pool.is_distributed:
-                        context = self._context(storage, mode or call.mode, retry)
-                        return await self._attempt_on_worker(context, work, options.timeout)
                     if batcher is None:
-                        return await _attempt(self._context(storage, mode or call.mode, retry), work)
+                        context = self._context(storage, mode or call.mode, retry)
+                        return await (
+                            self._attempt_on_worker(context, work, options.timeout)
+                            if self.shared.pool.is_distributed
+                            else _attempt(context, work)
+                        )
                     if self.shared.pool.observer is not None:
                         return await self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
                     return await batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]

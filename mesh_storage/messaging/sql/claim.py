@@ -253,15 +253,6 @@ DUE_BY_RECEIVER = statement(
     planned_by_length=True,  # Citus queries only the workers that store these receivers.
 )
 """Selects the deliveries that have been due the longest and counts them per receiver, without locking any rows."""
-DUE_OF_ALL_RECEIVERS = statement(
-    f"""
-    SELECT receiver, count(*) FROM (
-        SELECT receiver FROM mesh_deliveries WHERE {_CLAIMABLE_OF_ALL} AND available_at <= {CLOCK_TIMESTAMP}
-        ORDER BY available_at, seq LIMIT :limit
-    ) AS due GROUP BY receiver
-    """
-)
-"""The variant of `DUE_BY_RECEIVER` that covers all receivers."""
 BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)")
 """Returns the server time minus `seconds`. A claim that found no deliveries uses this query to compute when it started.
 """
