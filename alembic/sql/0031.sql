@@ -88,7 +88,6 @@ DO $do$ BEGIN
                     IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
                         AND NOT EXISTS (SELECT FROM %1$I.nodes WHERE node_id OPERATOR(pg_catalog.=) OLD.node_name::text)
                     THEN
-                        IF false THEN RETURN NULL; END IF;
                         DELETE FROM %1$I.mesh_node_state WHERE node_id OPERATOR(pg_catalog.=) OLD.node_name
                         AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
                     END IF;

@@ -25,7 +25,12 @@ from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, 
 from mesh_storage.messaging.handler_call import CURRENT_CALL, HandlerCall, identify_lease, make_batches
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
+from mesh_storage.postgres.transaction.outage import (
+    ConsumingOutage,
+    DependencyOutage,
+    is_transient,
+    is_unavailable_or_timed_out,
+)
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.util import clock
 from mesh_storage.util.callbacks import check_done
@@ -228,8 +233,11 @@ class AsyncConsumer:
                 async with self._routing.watch(context, first.receiver), context as uow:
                     started = True
                     is_next_counted = await self._call_and_ack(uow, context.transaction, call, following)
-            except Exception as error:  # noqa: BLE001 - `_split` or `_fail` logs it
-                if isinstance(error, MeshStorageError) and await self._set_aside(call.deliveries):
+            except Exception as error:
+                is_outage = isinstance(error, MeshStorageError) and is_unavailable_or_timed_out(error)
+                if is_outage and await self._set_aside(call.deliveries):
+                    logger.debug("delivery failed", exc_info=error)
+                    self._count(error, "retried")
                     return []
                 lost = started and context.transaction.is_lost
                 if len(call.deliveries) > 1:

@@ -18,7 +18,12 @@ from mesh_storage.messaging.consumer_options import ConsumeOptions, log_failed, 
 from mesh_storage.messaging.handler_call import CURRENT_CALL, HandlerCall, identify_lease, make_batches
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import ConsumingOutage, DependencyOutage, is_transient
+from mesh_storage.postgres.transaction.outage import (
+    ConsumingOutage,
+    DependencyOutage,
+    is_transient,
+    is_unavailable_or_timed_out,
+)
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.sync.callbacks import call_handler
 from mesh_storage.sync.concurrency import PeriodicTask, run_gracefully
@@ -228,8 +233,11 @@ class Consumer:
                 with self._routing.watch(context, first.receiver), context as uow:
                     started = True
                     is_next_counted = self._call_and_ack(uow, context.transaction, call, following)
-            except Exception as error:  # noqa: BLE001 - `_split` or `_fail` logs it
-                if isinstance(error, MeshStorageError) and self._set_aside(call.deliveries):
+            except Exception as error:
+                is_outage = isinstance(error, MeshStorageError) and is_unavailable_or_timed_out(error)
+                if is_outage and self._set_aside(call.deliveries):
+                    logger.debug("delivery failed", exc_info=error)
+                    self._count(error, "retried")
                     return []
                 lost = started and context.transaction.is_lost
                 if len(call.deliveries) > 1:

@@ -121,6 +121,7 @@ def test_exhausted_and_orphaned_deliveries_do_not_count_toward_claim_limit(stora
 
 
 @pytest.mark.parametrize("batch", [1, 4])
+@pytest.mark.one_server  # On Citus, the due order holds only per worker.
 def test_one_consumer_handles_messages_for_1000_receivers(storage: MeshStorage, batch: int) -> None:
     handled: list[tuple[str, int]] = []
     stop = threading.Event()

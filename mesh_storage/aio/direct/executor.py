@@ -73,7 +73,7 @@ class AsyncCallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
+    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901 - function calls would slow down this hot path
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
@@ -97,11 +97,9 @@ class AsyncCallExecutor:
                 try:
                     if batcher is None:
                         context = self._context(storage, mode or call.mode, retry)
-                        return await (
-                            self._attempt_on_worker(context, work, options.timeout)
-                            if self.shared.pool.is_distributed
-                            else _attempt(context, work)
-                        )
+                        if self.shared.pool.is_distributed:
+                            return await self._attempt_on_worker(context, work, options.timeout)
+                        return await _attempt(context, work)
                     if self.shared.pool.observer is not None:
                         return await self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
                     return await batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]

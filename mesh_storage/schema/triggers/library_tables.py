@@ -324,13 +324,14 @@ def _log(table: str) -> str:
     )
 
 
-def _delete_ambiguous_state(*, unless: str = "false") -> str:
+def _delete_ambiguous_state(*, unless: str = "") -> str:
     """Return PL/pgSQL that keeps a state from passing to another node, when a node gives up a name that both have.
 
     The state is kept only if it was stored after the other node's last change and before this node existed. A
     subscriber receives the publisher's deletion instead. On a single server, this code is part of an existing function,
     because the backups of the previous release support only the triggers that it knows.
     """
+    early_return = unless and f"\n                        IF {unless} THEN RETURN NULL; END IF;"
     return f"""
             IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.node_name {_EQUALS} NEW.node_name THEN
                 DECLARE namesakes bigint; since timestamptz;
@@ -339,8 +340,7 @@ def _delete_ambiguous_state(*, unless: str = "false") -> str:
                     WHERE node_name {_EQUALS} OLD.node_name;
                     IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
                         AND NOT EXISTS (SELECT FROM {{schema}}.nodes WHERE node_id {_EQUALS} OLD.node_name::text)
-                    THEN
-                        IF {unless} THEN RETURN NULL; END IF;
+                    THEN{early_return}
                         DELETE FROM {{schema}}.{NODE_STATES} WHERE node_id {_EQUALS} OLD.node_name
                         AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
                     END IF;

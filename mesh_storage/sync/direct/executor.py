@@ -4,11 +4,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
+from mesh_storage.postgres.connect.client_timeouts import check_open
+from mesh_storage.postgres.replication.routing import ReplicaRequirements
+from mesh_storage.postgres.transaction.error_mapping import with_outcome
+from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
+from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.sharding.call_routing import SHARDED_REPOSITORIES, find_worker
 from mesh_storage.sync.direct.batcher import Batcher
 from mesh_storage.sync.direct.call import Call, MethodCall
 from mesh_storage.sync.direct.shared import SharedState
@@ -18,13 +24,6 @@ from mesh_storage.sync.postgres.replicas import ReplicaReader
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
-from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
-from mesh_storage.postgres.connect.client_timeouts import check_open
-from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.error_mapping import with_outcome
-from mesh_storage.postgres.transaction.options import Durability, TransactionOptions
-from mesh_storage.postgres.transaction.retry import Retry
-from mesh_storage.sharding.call_routing import SHARDED_REPOSITORIES, find_worker
 from mesh_storage.tables.call_modes import CallMode, is_idempotent
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
@@ -75,7 +74,7 @@ class CallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:
+    def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901 - function calls would slow down this hot path
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `Call`, which the batcher may execute in a batch instead.
@@ -99,9 +98,9 @@ class CallExecutor:
                 try:
                     if batcher is None:
                         context = self._context(storage, mode or call.mode, retry)
-                        return self._attempt_on_worker(context, work, options.timeout)
-                            if self.shared.pool.is_distributed
-                            else _attempt(context, work)
+                        if self.shared.pool.is_distributed:
+                            return self._attempt_on_worker(context, work, options.timeout)
+                        return _attempt(context, work)
                     if self.shared.pool.observer is not None:
                         return self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
                     return batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
@@ -134,9 +133,7 @@ class CallExecutor:
             getattr(call.repository.kind, call.method), call.args, call.kwargs
         )
 
-    def _observed(
-        self, batcher: Batcher, call: Call, options: TransactionOptions, retry: Retry | None
-    ) -> Any:
+    def _observed(self, batcher: Batcher, call: Call, options: TransactionOptions, retry: Retry | None) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
         unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
