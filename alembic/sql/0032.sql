@@ -1,8 +1,10 @@
 -- The statements of revision 0032, each below the name of its part. Never edit this file after its release.
 --
--- Citus delegates a call of a `mesh_worker_` function to the worker that stores the name `anchor`. The functions loop
--- over single-row statements without volatile functions, because Citus caches only such plans on a worker. They write
+-- Citus delegates a call of a `mesh_worker_` function to the worker that stores the name `anchor`. The functions write
 -- through the distributed tables, so they also work on the coordinator, and for a row whose shard has moved.
+--
+-- They must not reuse a generic plan for those tables. Citus 13.2.2 adds about 40 KB to such a plan each time that it
+-- runs on a local shard, which would exhaust a worker's memory within minutes.
 
 -- part: upgrade
 DO $do$
@@ -41,45 +43,32 @@ BEGIN
         PERFORM set_config('citus.propagate_set_commands', 'none', true);
     END $$;
 
-    CREATE OR REPLACE FUNCTION mesh_worker_put_states(anchor text, wait_ms integer, names text[], states text[])
-    RETURNS TABLE (node text, created timestamptz, updated timestamptz, lost timestamptz)
-    LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
+    -- `given` is a JSON object of states by node id. One text argument and one result row cost the coordinator least.
+    CREATE OR REPLACE FUNCTION mesh_worker_write_states(anchor text, wait_ms integer, merges boolean, given text)
+    RETURNS TABLE (nodes text[], merged text[], created timestamptz[], updated timestamptz)
+    LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
     DECLARE
-        given_id mesh_node_state.node_id%TYPE;
-        given_state jsonb;
+        written record;
     BEGIN
         PERFORM mesh_limit_lock_waits(wait_ms);
+        nodes := '{}';
+        merged := '{}';
+        created := '{}';
         updated := now();
-        FOR given_id, given_state IN SELECT * FROM unnest(names, states::jsonb[]) LOOP
-            INSERT INTO mesh_node_state AS s (node_id, state, created_at, updated_at)
-            VALUES (given_id, given_state, updated, updated)
-            ON CONFLICT (node_id) DO UPDATE SET state = excluded.state, updated_at = excluded.updated_at, lost_at = NULL
-            RETURNING s.created_at INTO created;
-            node := given_id;
-            RETURN NEXT;
+        FOR written IN EXECUTE format(
+            'INSERT INTO mesh_node_state AS s (node_id, state, created_at, updated_at) VALUES %s '
+            'ON CONFLICT (node_id) DO UPDATE SET updated_at = excluded.updated_at, lost_at = NULL, state = %s',
+            (SELECT string_agg(format('(%L, %L, $1, $1)', key, value), ',') FROM json_each(given::json)),
+            CASE WHEN merges
+                THEN 's.state || excluded.state WHERE jsonb_typeof(s.state) = ''object'' RETURNING state,'
+                ELSE 'excluded.state RETURNING NULL::jsonb AS state,'
+            END || ' node_id::text, created_at'
+        ) USING updated LOOP
+            nodes := array_append(nodes, written.node_id);
+            merged := array_append(merged, written.state::text);
+            created := array_append(created, written.created_at);
         END LOOP;
-    END $$;
-
-    CREATE OR REPLACE FUNCTION mesh_worker_merge_states(anchor text, wait_ms integer, names text[], patches text[])
-    RETURNS TABLE (node text, merged jsonb, created timestamptz, updated timestamptz, lost timestamptz)
-    LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
-    DECLARE
-        given_id mesh_node_state.node_id%TYPE;
-        patch jsonb;
-    BEGIN
-        PERFORM mesh_limit_lock_waits(wait_ms);
-        updated := now();
-        FOR given_id, patch IN SELECT * FROM unnest(names, patches::jsonb[]) LOOP
-            INSERT INTO mesh_node_state AS s (node_id, state, created_at, updated_at)
-            VALUES (given_id, patch, updated, updated)
-            ON CONFLICT (node_id) DO UPDATE
-            SET state = s.state || excluded.state, updated_at = excluded.updated_at, lost_at = NULL
-            WHERE jsonb_typeof(s.state) = 'object'
-            RETURNING s.state, s.created_at INTO merged, created;
-            CONTINUE WHEN NOT FOUND;
-            node := given_id;
-            RETURN NEXT;
-        END LOOP;
+        RETURN NEXT;
     END $$;
 
     -- Without `numbers`, the messages are stored but not queued.
@@ -87,7 +76,7 @@ BEGIN
         anchor text, wait_ms integer, ids text[], senders text[], receivers text[], contents bytea[], times bigint[],
         delays interval[], lifetimes interval[], keys text[], positions integer[], numbers bigint[]
     ) RETURNS TABLE (given_id text, sent_at bigint, created timestamptz, given_key text)
-    LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
+    LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_custom_plan AS $$
     DECLARE
         moment timestamptz := clock_timestamp();
         is_queued boolean := cardinality(numbers) > 0;
@@ -140,7 +129,7 @@ BEGIN
         claimer text, new_attempts bigint, new_token bigint, leased_until timestamptz, its_key text, no_reason text,
         no_dead_at timestamptz, new_state text, claimed_id text, number bigint,
         its_id text, sender text, recipient text, body bytea, sent_at bigint, created timestamptz, is_queued boolean
-    ) LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
+    ) LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_custom_plan AS $$
     DECLARE
         moment timestamptz := clock_timestamp();
         first_token bigint := extract(epoch FROM moment) * 1000000;
@@ -196,7 +185,7 @@ BEGIN
     CREATE OR REPLACE FUNCTION mesh_worker_ack(
         anchor text, wait_ms integer, receivers text[], ids text[], tokens bigint[]
     ) RETURNS TABLE (claimer text, given_id text)
-    LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan AS $$
+    LANGUAGE plpgsql SET search_path FROM CURRENT SET plan_cache_mode = force_custom_plan AS $$
     DECLARE
         moment timestamptz;
         target mesh_messages.to_node%TYPE;
@@ -285,7 +274,7 @@ BEGIN
         name::regproc::oid::regprocedure, 'anchor', colocate_with => colocated,
         force_delegation => name = 'mesh_worker_poll'
     ) FROM (VALUES
-        ('mesh_worker_put_states', 'mesh_node_state'), ('mesh_worker_merge_states', 'mesh_node_state'),
+        ('mesh_worker_write_states', 'mesh_node_state'),
         ('mesh_worker_send', 'mesh_deliveries'), ('mesh_worker_claim', 'mesh_deliveries'),
         ('mesh_worker_ack', 'mesh_deliveries'), ('mesh_worker_poll', 'mesh_deliveries')
     ) AS functions (name, colocated);
@@ -296,7 +285,7 @@ END $do$
 DO $do$
 BEGIN
     IF pg_catalog.to_regproc('mesh_worker_poll') IS NOT NULL THEN
-        DROP FUNCTION IF EXISTS mesh_worker_put_states, mesh_worker_merge_states, mesh_worker_send, mesh_worker_claim,
+        DROP FUNCTION IF EXISTS mesh_worker_write_states, mesh_worker_send, mesh_worker_claim,
             mesh_worker_ack, mesh_worker_poll, mesh_limit_lock_waits, mesh_delivery_numbers;
     END IF;
 END $do$

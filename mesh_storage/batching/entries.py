@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from itertools import repeat
 from typing import Any
 
 from mesh_storage.batching.operation import (
@@ -23,6 +25,8 @@ from mesh_storage.tables.sql import KeyValueStatements
 
 Item = tuple[str, Any, timedelta | None]
 """The key, the value and the validated time to live."""
+_JSONB_VERSION = "\x01"
+"""The prefix of a jsonb value in the binary protocol, which the row loader expects."""
 
 
 class _Upsert(Operation):
@@ -61,7 +65,18 @@ class _Upsert(Operation):
         return shard_map.nodes.find(item[0])
 
     def convert_for_worker(self, batch: Batch) -> Batch:
-        return batch.on_worker(worker_calls.PUT_STATES, "key")
+        merges = self._statement is MERGE_MANY
+        keys = batch.parameters["key"]
+        members = ",".join(map("{}:{}".format, map(json.dumps, keys), batch.parameters["value"]))
+
+        def split(rows: list[Row]) -> Sequence[Row | None]:
+            ((nodes, states, created, updated),) = rows
+            values = [[_JSONB_VERSION + state for state in states]] if merges else []
+            return batch.split([*zip(nodes, *values, created, repeat(updated), repeat(None), strict=False)])
+
+        return Batch(
+            worker_calls.WRITE_STATES, {"anchor": keys[0], "merges": merges, "states": f"{{{members}}}"}, split
+        )
 
     def _row(self, value: object, returned: Row) -> Row:
         return (value, *returned[1:])
@@ -79,9 +94,6 @@ class _Merge(_Upsert):
 
     def result(self, item: Item, row: Row) -> Any:  # noqa: ARG002 - the signature of `Operation`
         return self._entries.load.one(row)
-
-    def convert_for_worker(self, batch: Batch) -> Batch:
-        return batch.on_worker(worker_calls.MERGE_STATES, "key")
 
     def _row(self, value: object, returned: Row) -> Row:  # noqa: ARG002 - the signature of the base class
         return returned

@@ -22,7 +22,7 @@ FEATURES = Statement(
     SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, bool_and(
         has_function_privilege(CAST(to_regproc('mesh_' || name) AS oid), 'EXECUTE') IS TRUE
     ) FROM unnest(ARRAY[
-        'worker_put_states', 'worker_merge_states', 'worker_send', 'worker_claim', 'worker_ack', 'worker_poll',
+        'worker_write_states', 'worker_send', 'worker_claim', 'worker_ack', 'worker_poll',
         'delivery_numbers', 'limit_lock_waits'
     ]) AS name
     """

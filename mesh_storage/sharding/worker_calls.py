@@ -1,7 +1,7 @@
 """Calls of the functions that run a batch or a poll on one Citus worker. alembic/sql/0032.sql defines them.
 
-Each call returns the same columns as the statement that it replaces on a single server. Outside a transaction block,
-Citus delegates it to the worker of the name `anchor`. Inside one, the coordinator sends the rows one by one.
+Most calls return the same columns as the statement that they replace on a single server. Outside a transaction block,
+Citus delegates a call to the worker of the name `anchor`. Inside one, the coordinator routes the rows itself.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ def _call(function: str, *, writes: bool = True, **types: str) -> Statement:
     return statement
 
 
-PUT_STATES = _call("mesh_worker_put_states", wait_ms="integer", key="text[]", value="text[]")
-MERGE_STATES = _call("mesh_worker_merge_states", wait_ms="integer", key="text[]", value="text[]")
+WRITE_STATES = _call("mesh_worker_write_states", wait_ms="integer", merges="boolean", states="text")
+"""Returns one row: arrays of the written node ids, merged states and creation times, and the time of the update."""
 GET_STATES = Statement(
     f"SELECT {NODE_STATES.columns} FROM mesh_node_state WHERE node_id = ANY(:key)", planned_by_length=True, key="text[]"
 )

@@ -62,7 +62,7 @@ def test_calls_for_one_worker_share_one_function_call(open_storage, cluster, mon
             outcomes(storage, [partial(storage.messages.send, message(name)) for name in receivers])
             claims = outcomes(storage, [partial(storage.messages.claim, name) for name in receivers])
             assert all(done is True for done in outcomes(storage, [partial(storage.messages.ack, c) for c in claims]))
-    for function in ("put_states", "send", "claim", "ack"):
+    for function in ("write_states", "send", "claim", "ack"):
         assert sum(f"mesh_worker_{function}(" in statement for statement in statements) == len(cluster.workers)
     assert not any("mesh_deliveries" in statement for statement in statements)
 
@@ -104,6 +104,25 @@ def test_claim_that_times_out_on_a_frozen_worker_releases_its_lease(cluster, sto
                 storage.with_options(timeout=0.5).messages.claim(receiver, lease=600)
             assert polls[0].result() == []
         assert [delivery.attempts for delivery in storage.messages.claim(receiver, wait=10)] == [1]
+
+
+def test_worker_functions_do_not_accumulate_memory(cluster):
+    receiver = cluster.receiver_on(cluster.workers[0])
+    node = cluster.node_on(cluster.workers[0])
+    calls = f"""
+        SELECT mesh_worker_write_states('{node}', 1000, true, '{{"{node}": {{}}}}');
+        SELECT mesh_worker_send('{receiver}', 1000, ARRAY[random()::text], '{{a}}', '{{{receiver}}}', '{{x}}', '{{}}',
+            '{{}}', '{{}}', '{{k}}', '{{0}}', '{{1}}');
+        SELECT mesh_worker_ack(claimer, 1000, ARRAY[claimer], ARRAY[claimed_id], ARRAY[new_token])
+        FROM mesh_worker_claim('{receiver}', '{{{receiver}}}', '{{1}}', '{{1 min}}', '{{9}}', 9)
+    """
+    sizes = []
+    with psycopg.connect(cluster.url(cluster.workers[0]), autocommit=True, prepare_threshold=None) as worker:
+        for _ in range(2):
+            for _ in range(100):
+                assert worker.execute(calls).set_result(-1).rowcount == 1
+            sizes += worker.execute("SELECT sum(used_bytes) FROM pg_backend_memory_contexts").fetchone()
+    assert sizes[1] - sizes[0] < 1_000_000
 
 
 def test_only_a_sender_may_draw_delivery_numbers(cluster):
