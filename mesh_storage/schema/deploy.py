@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import logging
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -141,7 +140,7 @@ def ensure(server: Server) -> Server:
             if is_outdated and (collisions := table_lookup.describe_collisions(connection, location)):
                 raise SchemaMismatchError(collisions)
             if connection.execute(_IS_DISTRIBUTED).fetchone() == (True,):
-                server = replace(server, is_distributed=True)
+                server = server.as_distributed()
     except psycopg.Error as error:
         translated = translate(error)
         # The query was canceled either because the server stalled or because an administrator canceled it.

@@ -8,13 +8,14 @@ from itertools import count
 
 import psycopg
 import pytest
+from sqlalchemy import text
 
 from mesh_storage import StorageTimeoutError, UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.direct.test_batching_equivalence import compare
 from tests.support.batches import outcomes, started
 from tests.support.both_apis import opener
-from tests.support.helpers import executed
+from tests.support.helpers import executed, opened
 from tests.support.processes import eventually
 
 
@@ -122,6 +123,17 @@ def test_worker_functions_do_not_accumulate_memory(cluster):
             for _ in range(100):
                 assert worker.execute(calls).set_result(-1).rowcount == 1
             sizes += worker.execute("SELECT sum(used_bytes) FROM pg_backend_memory_contexts").fetchone()
+    assert sizes[1] - sizes[0] < 1_000_000
+
+
+def test_writes_on_the_coordinator_do_not_accumulate_memory(cluster):
+    sizes = []
+    with opened(cluster.url()) as storage, storage.begin() as uow:
+        for _ in range(2):
+            for _ in range(100):
+                uow.state.put("k", b"")
+            uow.commit()
+            sizes.append(uow.session.scalar(text("SELECT sum(used_bytes) FROM pg_backend_memory_contexts")))
     assert sizes[1] - sizes[0] < 1_000_000
 
 

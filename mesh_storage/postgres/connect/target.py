@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from mesh_storage.postgres.connect import session_settings
 from mesh_storage.settings import Settings
 
 if TYPE_CHECKING:  # At run time, the bundled server's module is imported only when it is needed.
@@ -29,6 +31,15 @@ class Server:
     """Whether this stands for a bundled server that has not been started yet."""
     is_distributed: bool = False
     """Whether the schema check found a database that is distributed with Citus."""
+
+    def as_distributed(self) -> Server:
+        """Return this server with the session parameters that Citus needs."""
+        added = session_settings.OF_CITUS
+        if self.local_parameters is not None:
+            return replace(self, is_distributed=True, local_parameters={**added, **self.local_parameters})
+        connect = copy(self.connect)
+        connect["options"] = f"{session_settings.as_options(added)} {connect['options']}"
+        return replace(self, is_distributed=True, connect=connect)
 
     @property
     def kind(self) -> str:
