@@ -41,9 +41,6 @@ OF_SESSIONS = {"default_transaction_isolation": "read committed", "default_trans
 """Defaults for statements that run without BEGIN. `PGOPTIONS` may override these defaults."""
 OF_TRANSACTIONS = {"client_encoding": "UTF8", "transaction_deferrable": "off"}
 """Parameters that are set in each transaction only when the connection goes through a transaction pooler."""
-OF_CITUS = {"plan_cache_mode": "force_custom_plan"}
-"""Parameters for a distributed database. Citus 13.2.2 leaks memory whenever a generic plan runs on a local shard, which
-cost the coordinator 70 KB per `state.put`."""
 UNSAFE = """
     SELECT name FROM pg_settings WHERE source NOT IN ('client', 'session') AND (
         name = 'session_replication_role' AND setting = 'replica'

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from mesh_storage.postgres.connect import session_settings
 from mesh_storage.settings import Settings
 
 if TYPE_CHECKING:  # At run time, the bundled server's module is imported only when it is needed.
@@ -34,12 +32,8 @@ class Server:
 
     def as_distributed(self) -> Server:
         """Return this server with the session parameters that Citus needs."""
-        added = session_settings.OF_CITUS
-        if self.local_parameters is not None:
-            return replace(self, is_distributed=True, local_parameters={**added, **self.local_parameters})
-        connect = copy(self.connect)
-        connect["options"] = f"{session_settings.as_options(added)} {connect['options']}"
-        return replace(self, is_distributed=True, connect=connect)
+        # Citus 13.2.2 leaks memory whenever a generic plan runs on a local shard: 70 KB for each `state.put`.
+        return replace(self._with_parameter("plan_cache_mode", "force_custom_plan"), is_distributed=True)
 
     @property
     def kind(self) -> str:
@@ -61,9 +55,12 @@ class Server:
 
         A transaction can still request relaxed durability.
         """
+        return self._with_parameter("synchronous_commit", "on")
+
+    def _with_parameter(self, name: str, value: str) -> Server:
         if self.local_parameters is not None:
-            return replace(self, local_parameters=f"{self.local_parameters}; SET LOCAL synchronous_commit = on")
-        options = f"{self.connect['options']} -c synchronous_commit=on"
+            return replace(self, local_parameters=f"{self.local_parameters}; SET LOCAL {name} = {value}")
+        options = f"{self.connect['options']} -c {name}={value}"
         return replace(self, connect={**self.connect, "options": options})
 
     def close(self) -> None:
