@@ -19,6 +19,7 @@ nav:
       - Watching for changes: watching.md
       - Message delivery: delivery.md
       - Queue comparison: queue-comparison.md
+      - Periodic tasks: tasks.md
       - Raft: raft.md
       - Caching: caching.md
       - Replicas: replicas.md

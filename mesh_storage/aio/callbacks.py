@@ -25,7 +25,7 @@ def check_handler(handle: Callable[..., object]) -> None:
     check_work("handle", handle)
     if not any(is_function(inspect.iscoroutinefunction, each) for each in (handle, inspect.unwrap(handle))):
         raise InvalidInputError("handle must be a coroutine function (async def)", field="handle")
-    check_arguments(handle)
+    check_arguments("handle", handle, "uow", "delivery")
 
 
 async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:

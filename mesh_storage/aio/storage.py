@@ -24,6 +24,7 @@ from mesh_storage.aio.mirror import AsyncMirror
 from mesh_storage.aio.open_and_backup import AsyncOpening, lazy_class, open_storage, run_with_progress
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
+from mesh_storage.aio.task_loop import AsyncTaskLoop
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.watch import AsyncWatch
@@ -585,6 +586,31 @@ class AsyncMeshStorage(AsyncStorageView):
         )
         check_handler(handle)
         await (AsyncConcurrentConsumer if concurrency > 1 else AsyncConsumer)(self, self._pool, handle, options).run()
+
+    async def every(
+        self,
+        name: str,
+        interval: Duration,
+        work: Callable[[AsyncUnitOfWork], Awaitable[object]],
+        *,
+        stop: Stop | None = None,
+    ) -> None:
+        """Call `work(uow)` once per interval across all processes that use this name, until stopped.
+
+        The first run is immediate. The time of the next run commits together with the work's writes. A failed run is
+        rolled back, logged and retried, and the loop survives an outage. It ends in the same ways as `consume`.
+
+        Args:
+            name: The task's name, of at most 200 characters.
+            interval: The time from the start of one run to the start of the next, at most a year.
+            work: The function to call with a unit of work, which is committed when the function returns.
+            stop: An event that ends the loop after the current run.
+
+        Raises:
+            InvalidInputError: An argument is invalid.
+        """
+        check_open(closed=self._pool.closed)
+        await AsyncTaskLoop(self, self._pool, work, name=name, interval=interval, stop=stop).run()
 
     async def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema. This takes at most 2 s.

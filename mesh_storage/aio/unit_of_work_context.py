@@ -112,13 +112,15 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
     """A unit of work that acquires its connection on first use. The slow-log timer starts at that point."""
 
+    transaction_class = AsyncLazyTransaction
+
     async def __aenter__(self) -> AsyncUnitOfWork:
         self._lender = self
         return await super().__aenter__()
 
     async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
         """Return a lazy transaction instead of acquiring a connection from the pool."""
-        self._lazy = AsyncLazyTransaction(self._pool, options)
+        self._lazy = self.transaction_class(self._pool, options)
         return self._lazy
 
     async def __aexit__(

@@ -47,6 +47,7 @@ def add_data_commands(add: AddCommand, parents: list[Parser], files: object) -> 
     _routes(group("routes", "list, add, change and delete the routes between nodes"))
     _config(group("config", "list, show, change and delete the runtime settings of the mesh"))
     _queue(group("queue", "show the message backlog, dead letters and results, and redrive dead letters"))
+    _tasks(group("tasks", "list the periodic tasks, and delete their schedules"))
     _files(add, files)
 
 
@@ -164,6 +165,13 @@ def _queue(add: AddCommand) -> None:
     which = redrive.add_mutually_exclusive_group(required=True)
     which.add_argument("receiver", nargs="?", metavar="RECEIVER", help=receiver)
     which.add_argument("--all", action="store_true", help="redrive the dead letters of all receivers")
+
+
+def _tasks(add: AddCommand) -> None:
+    _limit(add("list", "list the periodic tasks with their last success, last failure and next run"))
+    delete = add("delete", "delete the schedule of a task; a task that is still in use starts again as a new one")
+    delete.add_argument("name", metavar="NAME", help="name of the task")
+    delete.add_argument("-y", "--yes", action="store_true", help=argparse.SUPPRESS)
 
 
 def _files(add: AddCommand, files: object) -> None:

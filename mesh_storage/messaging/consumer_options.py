@@ -25,11 +25,17 @@ _PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
 
 
 class Stop(Protocol):
-    """An `Event` from threading, multiprocessing or asyncio. Setting the event stops the consumer."""
+    """An `Event` from threading, multiprocessing or asyncio. Setting the event stops a consumer or a task."""
 
     def is_set(self) -> bool:
         """Return whether the consumer should stop."""
         ...
+
+
+def check_stop(stop: Stop | None) -> Stop | None:
+    if stop is not None and not callable(getattr(stop, "is_set", None)):
+        raise InvalidInputError("stop must be an Event", field="stop")
+    return stop
 
 
 class ConsumeOptions:
@@ -58,9 +64,7 @@ class ConsumeOptions:
         """The largest number of deliveries in one call of the handler."""
         self.concurrency = validation.integer("concurrency", concurrency, 1, MAX_ROWS)
         self.max_attempts = validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS)
-        if stop is not None and not callable(getattr(stop, "is_set", None)):
-            raise InvalidInputError("stop must be an Event", field="stop")
-        self.stop = stop
+        self.stop = check_stop(stop)
         first, *others = self.receivers
         self.title = f"{first} and {len(others)} more" if others else first
         """A short description of the consumer's receivers, for log messages."""
@@ -76,7 +80,7 @@ def reason_of(failure: Exception) -> str:
     return reason.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
 
 
-def _raise_location(error: Exception) -> str:
+def find_raise_location(error: Exception) -> str:
     """Return the file and line in the handler's code where an exception was raised, ignoring library frames."""
     frames = traceback.extract_tb(error.__traceback__)
     first, *called = [frame for frame in frames if not frame.filename.startswith(_PACKAGE)] or frames
@@ -90,7 +94,7 @@ def _raise_location(error: Exception) -> str:
 
 def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:
     """Log a handler failure and its location. The warning omits the error text, which may contain message content."""
-    raised_at = _raise_location(error)
+    raised_at = find_raise_location(error)
     logger.warning(
         "delivery of %r to %r failed, attempt %d: %s, raised at %s",
         delivery.message.id,
@@ -119,7 +123,7 @@ def log_split(receiver: str, error: Exception) -> None:
             "event": "consume",
             "receiver": receiver,
             "error": type(error).__name__,
-            "raised_at": _raise_location(error),
+            "raised_at": find_raise_location(error),
         },
     )
 

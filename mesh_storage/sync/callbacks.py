@@ -22,4 +22,4 @@ def check_work(field: str, function: object) -> None:
 
 def check_handler(handle: Callable[..., object]) -> None:
     check_work("handle", handle)
-    check_arguments(handle)
+    check_arguments("handle", handle, "uow", "delivery")

@@ -42,6 +42,7 @@ from mesh_storage.sync.mirror import Mirror
 from mesh_storage.sync.open_and_backup import lazy_class, open_storage, run_with_progress
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
+from mesh_storage.sync.task_loop import TaskLoop
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
 from mesh_storage.sync.watch import Watch
@@ -587,6 +588,31 @@ class MeshStorage(StorageView):
         )
         check_handler(handle)
         (ConcurrentConsumer if concurrency > 1 else Consumer)(self, self._pool, handle, options).run()
+
+    def every(
+        self,
+        name: str,
+        interval: Duration,
+        work: Callable[[UnitOfWork], object],
+        *,
+        stop: Stop | None = None,
+    ) -> None:
+        """Call `work(uow)` once per interval across all processes that use this name, until stopped.
+
+        The first run is immediate. The time of the next run commits together with the work's writes. A failed run is
+        rolled back, logged and retried, and the loop survives an outage. It ends in the same ways as `consume`.
+
+        Args:
+            name: The task's name, of at most 200 characters.
+            interval: The time from the start of one run to the start of the next, at most a year.
+            work: The function to call with a unit of work, which is committed when the function returns.
+            stop: An event that ends the loop after the current run.
+
+        Raises:
+            InvalidInputError: An argument is invalid.
+        """
+        check_open(closed=self._pool.closed)
+        TaskLoop(self, self._pool, work, name=name, interval=interval, stop=stop).run()
 
     def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema. This takes at most 2 s.

@@ -114,13 +114,15 @@ class UnitOfWorkContext(AbstractContextManager[UnitOfWork]):
 class LazyUnitOfWorkContext(UnitOfWorkContext):
     """A unit of work that acquires its connection on first use. The slow-log timer starts at that point."""
 
+    transaction_class = LazyTransaction
+
     def __enter__(self) -> UnitOfWork:
         self._lender = self
         return super().__enter__()
 
     def acquire(self, options: TransactionOptions) -> Transaction:
         """Return a lazy transaction instead of acquiring a connection from the pool."""
-        self._lazy = LazyTransaction(self._pool, options)
+        self._lazy = self.transaction_class(self._pool, options)
         return self._lazy
 
     def __exit__(

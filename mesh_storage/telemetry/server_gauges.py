@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import psycopg
 
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX
 from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.models.inspection import table_of
 from mesh_storage.postgres.connect.engine_options import connect_before
@@ -52,6 +53,13 @@ _FIRST_DUE = f"""
             {_CLAIMABLE} AND mesh_deliveries.receiver > first.receiver ORDER BY receiver, available_at LIMIT 1
         ) AS next WHERE number < {_MAX_RECEIVERS}
     ) SELECT due FROM first
+"""  # noqa: S608 - constant names
+
+# A regular expression cannot fail on a damaged entry, which would cost all gauges.
+_OVERDUE = f"""
+    SELECT substr(key, {len(SCHEDULE_PREFIX) + 1}), greatest(
+        0, extract(epoch FROM now()) - substring(encode(value, 'escape') FROM '"due": ([0-9]{{1,12}}[.][0-9])')::numeric
+    ) FROM mesh_state WHERE starts_with(key COLLATE "C", '{SCHEDULE_PREFIX}')
 """  # noqa: S608 - constant names
 
 
@@ -100,6 +108,13 @@ GAUGES = (
         "SELECT name, pg_stat_get_tuples_hot_updated(id)::float8 / nullif(pg_stat_get_tuples_updated(id), 0) "  # noqa: S608
         f"FROM {_TABLES}",
         "db.collection.name",
+    ),
+    Gauge(
+        "mesh_storage.task.overdue",
+        "s",
+        "Time for which a periodic task has been due without a successful run; 0 if it is not due.",
+        _OVERDUE,
+        "mesh_storage.task",
     ),
     Gauge(
         "mesh_storage.transaction.oldest_age",

@@ -28,16 +28,16 @@ def check_function(field: str, function: object, expected: str) -> None:
         )
 
 
-def check_arguments(handle: Callable[..., object]) -> None:
-    """Reject a handler with the wrong signature early, so that failed calls do not use up delivery attempts."""
+def check_arguments(field: str, function: Callable[..., object], *names: str) -> None:
+    """Reject a function that cannot be called with the named positional arguments."""
     try:
-        signature = inspect.signature(handle, follow_wrapped=False)
+        signature = inspect.signature(function, follow_wrapped=False)
     except (TypeError, ValueError):  # Some functions implemented in C have no signature.
         return
     try:
-        signature.bind("uow", "delivery")
+        signature.bind(*names)
     except TypeError as error:
-        raise InvalidInputError(f"handle is called with (uow, delivery): {error}", field="handle") from None
+        raise InvalidInputError(f"{field} is called with ({', '.join(names)}): {error}", field=field) from None
 
 
 def check_done(field: str, result: object) -> None:

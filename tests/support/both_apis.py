@@ -45,6 +45,9 @@ class Blocking:
         in_thread = (lambda uow: asyncio.to_thread(work, self._adapt(uow))) if callable(work) else work
         return self._wait(self._wrapped.run(in_thread, **given))
 
+    def every(self, name: str, interval: Any, work: Callable[[UnitOfWork], Any], **given: Any) -> None:
+        self._wait(self._wrapped.every(name, interval, lambda uow: asyncio.to_thread(work, self._adapt(uow)), **given))
+
     def consume(self, receiver: str, handle: Callable[[UnitOfWork, Delivery], Any], **given: Any) -> None:
         self._consume(self._wrapped.consume, receiver, handle, **given)
 

@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import SecretStr
 
 from mesh_storage import MeshStorage, Settings
-from mesh_storage.cli.data import config, files, meshes, nodes, queue, routes
+from mesh_storage.cli.data import config, files, meshes, nodes, queue, routes, tasks
 from mesh_storage.cli.data.display import plain
 from mesh_storage.cli.output import Answer
 from mesh_storage.sync.bootstrap import opened
@@ -23,6 +23,7 @@ _COMMANDS: dict[str, Mapping[str, Action]] = {
     "routes": routes.ACTIONS,
     "config": config.ACTIONS,
     "queue": queue.ACTIONS,
+    "tasks": tasks.ACTIONS,
     "import": {"": files.import_file},
     "export": {"": files.export_file},
 }

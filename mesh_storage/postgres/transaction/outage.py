@@ -118,6 +118,26 @@ class DependencyOutage(ConsumingOutage):
         )
 
 
+class TaskOutage(Outage):
+    """An outage that keeps a periodic task from reading its schedule or acquiring its lease."""
+
+    def __init__(self, task: str) -> None:
+        super().__init__(is_unavailable_or_timed_out)
+        self._task = task
+
+    def _log_begin(self, error: str, sqlstate: str | None) -> None:
+        logger.warning(
+            "task interrupted; it will resume automatically",
+            extra={"event": "task", "task": self._task, "error": error, "sqlstate": sqlstate},
+        )
+
+    def _log_end(self, seconds: float) -> None:
+        logger.info(
+            "task resumed",
+            extra={"event": "task", "task": self._task, "attempts": self.failures, "duration_s": seconds},
+        )
+
+
 class LogThrottle:
     """Limits log records about a persistent failure to one per minute."""
 

@@ -1,0 +1,184 @@
+"""Periodic tasks, in both APIs and behind PgBouncer."""
+
+import asyncio
+import json
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.cli import main
+from mesh_storage.kv.task_schedule import LEASE_PREFIX, SCHEDULE_PREFIX, TaskSchedule
+from tests.support import both_apis
+from tests.support.both_apis import unwrapped, without_pooler
+from tests.support.helpers import executed, logged, refused
+from tests.support.processes import eventually
+from tests.support.tcp_proxy import relayed
+
+open_storage = both_apis.open_storage
+HOUR = 3600
+
+
+@pytest.fixture
+def storage(open_storage, mesh_storage_url):
+    with open_storage(mesh_storage_url) as opened:
+        yield opened
+
+
+@contextmanager
+def running(storage, interval, work, loops=1):
+    stop = threading.Event()
+    with ThreadPoolExecutor(loops) as threads:
+        futures = [threads.submit(storage.every, "t", interval, work, stop=stop) for _ in range(loops)]
+        try:
+            yield
+        finally:
+            stop.set()
+    for future in futures:
+        future.result()
+
+
+def count_run(uow):
+    uow.state.put(f"runs/{time.monotonic_ns()}", b"")
+
+
+def has_run(storage, times=1):
+    return eventually(lambda: storage.state.count("runs/") >= times)
+
+
+def read_schedule(storage):
+    return TaskSchedule.decode("t", storage.state.get(SCHEDULE_PREFIX + "t").value)
+
+
+def test_first_run_is_immediate_and_a_restart_does_not_repeat_it(storage):
+    with running(storage, HOUR, count_run, loops=3):
+        assert has_run(storage)
+    with executed() as statements, running(storage, HOUR, count_run):
+        assert eventually(lambda: any("float8" in sql for sql in statements))
+        assert eventually(lambda: unwrapped(storage)._pool.in_use == 0)
+    assert storage.state.count("runs/") == 1
+    assert not any("INSERT" in sql for sql in statements)
+
+
+def test_concurrent_loops_start_one_run_per_interval(storage):
+    dues = []
+
+    def work(uow):
+        dues.append(read_schedule(uow).due)
+        count_run(uow)
+
+    with running(storage, 0.1, work, loops=3):
+        assert has_run(storage, 5)
+    assert min(later - earlier for earlier, later in pairwise(dues)) > 0.0999
+
+
+def test_missed_runs_become_one_run_and_a_shorter_interval_applies_at_once(storage):
+    storage.state.put(SCHEDULE_PREFIX + "t", TaskSchedule(HOUR, due=1.0, next_run=1.0).encode())
+    with running(storage, HOUR, count_run):
+        assert has_run(storage)
+    assert read_schedule(storage).next_run > time.time() + HOUR / 2
+    with running(storage, 0.05, count_run):
+        assert has_run(storage, 2)
+
+
+def test_failed_run_is_rolled_back_logged_retried_and_listed(storage, mesh_storage_url, caplog, capsys):
+    errors = [ValueError("secret")]
+
+    def work(uow):
+        count_run(uow)
+        if errors:
+            raise errors.pop()
+
+    with running(storage, HOUR, work):
+        assert has_run(storage)
+    assert storage.state.count("runs/") == 1
+    assert [(record["task"], record["error"]) for record in logged(caplog, "task")] == [("t", "ValueError")]
+    assert "secret" not in caplog.text
+    assert main(["tasks", "list", "--json", "--url", mesh_storage_url]) == 0
+    (task,) = json.loads(capsys.readouterr().out)["items"]
+    assert (task["name"], task["last_error"], task["failures"]) == ("t", "ValueError: secret", 0)
+    assert task["last_failure"] < task["last_success"] < task["next_run"]
+    assert main(["tasks", "delete", "t", "--url", mesh_storage_url]) == 0
+    assert storage.state.count(SCHEDULE_PREFIX) == 0
+
+
+@pytest.mark.parametrize("failures", [0, 5, 10**6])
+def test_backoff_is_at_most_the_interval_and_leaves_the_task_overdue(failures):
+    schedule = replace(TaskSchedule(7, due=50.0, next_run=50.0), failures=failures).note_failure(7, 100.0, "")
+    assert 100 < schedule.find_next_run(7) <= 107
+    assert schedule.due == 50
+
+
+def test_work_may_make_direct_calls_and_exceed_the_idle_timeout(open_storage, mesh_storage_url, raw):
+    idle = """SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'
+        AND state_change < now() - interval '1.2 s'"""
+
+    def work(uow):
+        storage.maintain()
+        count_run(uow)
+        assert eventually(lambda: raw.execute(idle).fetchall())
+
+    with open_storage(mesh_storage_url, pool_size=1, idle_in_transaction_timeout=1) as storage:
+        with running(storage, HOUR, work):
+            assert has_run(storage)
+        assert read_schedule(storage).last_failure is None
+
+
+@pytest.mark.parametrize("holds_lock", [True, False])
+def test_stalled_run_neither_commits_nor_blocks_its_successor(storage, holds_lock):
+    stalled, resumed = threading.Event(), threading.Event()
+
+    def stall(uow):
+        if holds_lock:
+            uow.state.put("runs/owner", b"stalled")
+        stalled.set()
+        resumed.wait(90)
+        uow.state.put("runs/owner", b"stalled")
+
+    with running(storage, HOUR, stall):
+        assert stalled.wait(30)
+        storage.state.delete(LEASE_PREFIX + "t")
+        with running(storage, HOUR, lambda uow: uow.state.put("runs/owner", b"successor")):
+            assert has_run(storage)
+        resumed.set()
+    assert storage.state.get("runs/owner").value == b"successor"
+    assert read_schedule(storage).last_failure is None
+
+
+@without_pooler
+def test_loop_survives_an_outage(open_storage, mesh_storage_url, tmp_path, caplog):
+    with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
+        relay.stop()
+        with running(storage, HOUR, count_run):
+            assert eventually(lambda: "task interrupted" in caplog.text)
+            relay.start()
+            assert has_run(storage)
+
+
+def test_cancellation_lets_the_run_commit_and_invalid_arguments_are_rejected(mesh_storage_url):
+    async def work(uow):
+        tasks[0].cancel()
+        await uow.state.put("k", b"")
+
+    async def run():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            for field, arguments in (
+                ("name", ("", 1, work)),
+                ("interval", ("t", 0, work)),
+                ("work", ("t", 1, storage.maintain)),
+                ("work", ("t", 1, lambda _: None)),
+            ):
+                with refused(field):
+                    await storage.every(*arguments)
+            tasks.append(asyncio.create_task(storage.every("t", HOUR, work)))
+            await asyncio.wait(tasks)
+            assert tasks[0].cancelled()
+            assert await storage.state.count("k") == 1
+
+    tasks = []
+    asyncio.run(run())
