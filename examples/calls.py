@@ -289,7 +289,7 @@ def transactions(storage: MeshStorage) -> None:
 
 
 def coordination(storage: MeshStorage) -> None:
-    """Demonstrate consumers, leases, watches and mirrors."""
+    """Demonstrate consumers, periodic tasks, leases, watches and mirrors."""
     stop = threading.Event()
 
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
@@ -301,6 +301,7 @@ def coordination(storage: MeshStorage) -> None:
         uow.state.put_many({delivery.message.id: delivery.message.content for delivery in deliveries})
 
     storage.consume_batches("gw-3", handle_batch, batch=100, stop=stop)
+    storage.every("lost-nodes", 10, lambda uow: uow.node_states.mark_lost(older_than=90), stop=stop)
     with storage.lease("leader-of-routing", b"gw-2", ttl=10) as lease, storage.begin(lease=lease) as uow:
         uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # Commits only while the lease is held.
     with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:

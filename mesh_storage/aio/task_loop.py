@@ -97,7 +97,7 @@ class AsyncTaskLoop:
             return remaining
         holder = f"{socket.gethostname()}:{os.getpid()}".encode()
         lease = AsyncLease(self._storage, self._pool, LEASE_PREFIX + self._name, holder, ttl=_LEASE_S, wait=0)
-        with suppress(ConflictError):  # Another process holds the lease, or has changed the schedule.
+        try:
             async with lease:
                 await self._end_predecessors()
                 schedule, version, now = await self._read_schedule()
@@ -105,8 +105,9 @@ class AsyncTaskLoop:
                     version = await self._write_schedule(schedule, version)
                 if schedule.find_next_run(self._interval) <= now and not self._is_stopping():
                     await self._run_once(lease, schedule, version, now)
-                return 0.0
-        return min(self._interval / 2, _BUSY_POLL_S)
+        except ConflictError:  # Another process holds the lease, or has changed the schedule.
+            return min(self._interval / 2, _BUSY_POLL_S)
+        return 0.0
 
     async def _run_once(self, lease: AsyncLease, schedule: TaskSchedule, version: int, started: float) -> None:
         context = _RunContext(self._storage, self._pool, TransactionOptions(fence=lease.fence(self._storage)))

@@ -39,13 +39,13 @@ ENDS = {0, -signal.SIGKILL}
 
 
 class Workers:
-    """The consumer processes. A dead process is replaced, and a frozen process is resumed after its lease expires."""
+    """The worker processes. A dead process is replaced, and a frozen process is resumed after its lease expires."""
 
-    def __init__(self, url: str, log: Path, method: str) -> None:
-        self._command = [sys.executable, "-m", "tests.chaos.consumer", url, "b", str(LEASE_S), method]
+    def __init__(self, arguments: list[str], log: Path, count: int = WORKERS) -> None:
+        self._command = [sys.executable, "-m", *arguments]
         self._log = log
         self._stopped = threading.Event()
-        self._threads = [threading.Thread(target=self._keep) for _ in range(WORKERS)]
+        self._threads = [threading.Thread(target=self._keep) for _ in range(count)]
         self.ends = Counter[int]()
         self.last_words: list[str] = []
         """The end of the log for each worker that exited unexpectedly."""
@@ -120,7 +120,8 @@ def test_consumers_apply_each_message_once_in_key_order_despite_crashes(
         session.execute("CREATE TABLE effects (n bigserial PRIMARY KEY, id text, key text, content text)")
     send(cluster)
     begun = time.monotonic()
-    with Workers(cluster.url, log, method) as workers, MeshStorage.open(settings=settings(cluster.url)) as storage:
+    command = ["tests.chaos.consumer", cluster.url, "b", str(LEASE_S), method]
+    with Workers(command, log) as workers, MeshStorage.open(settings=settings(cluster.url)) as storage:
         Disturber(cluster, record, SEED).disturb(SECONDS)
 
         def only_stuck() -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
 import logging
 import time
 from collections.abc import Iterator
@@ -30,6 +32,7 @@ NAMES = {
     "mesh_storage.delivery.oldest_age",
     "mesh_storage.table.dead_rows",
     "mesh_storage.table.hot_ratio",
+    "mesh_storage.task.overdue",
     "mesh_storage.transaction.oldest_age",
     "mesh_storage.replication.lag",
 }
@@ -94,6 +97,14 @@ def test_gauges_report_delivery_backlog_and_oldest_delivery_age(
     raw.execute("SELECT pg_stat_force_next_flush()")
     assert eventually(lambda: recorder.by("mesh_storage.delivery.backlog") == {(): 5})
     assert 3600 <= recorder.by("mesh_storage.delivery.oldest_age")[()] < 7000
+
+
+def test_gauge_reports_overdue_tasks_and_ignores_a_damaged_schedule(observed, recorder):
+    for name, due in (("late", time.time() - 3600), ("early", time.time() + 3600)):
+        observed.state.put(SCHEDULE_PREFIX + name, TaskSchedule(60, due, due).encode())
+    observed.state.put(SCHEDULE_PREFIX + "damaged", b"\xff")
+    overdue = recorder.by("mesh_storage.task.overdue", "mesh_storage.task")
+    assert overdue == {"late": pytest.approx(3600, abs=300), "early": 0, "damaged": 0}
 
 
 def test_unsupported_gauge_query_is_not_retried(observed: MeshStorage, recorder: Recorder, raw: Raw) -> None:
