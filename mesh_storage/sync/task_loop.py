@@ -8,7 +8,6 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from contextlib import suppress
 
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.kv.task_schedule import LEASE_PREFIX, MAX_NAME_LENGTH, SCHEDULE_PREFIX, TaskSchedule
@@ -99,7 +98,7 @@ class TaskLoop:
             return remaining
         holder = f"{socket.gethostname()}:{os.getpid()}".encode()
         lease = Lease(self._storage, self._pool, LEASE_PREFIX + self._name, holder, ttl=_LEASE_S, wait=0)
-        with suppress(ConflictError):  # Another process holds the lease, or has changed the schedule.
+        try:
             with lease:
                 self._end_predecessors()
                 schedule, version, now = self._read_schedule()
@@ -107,8 +106,9 @@ class TaskLoop:
                     version = self._write_schedule(schedule, version)
                 if schedule.find_next_run(self._interval) <= now and not self._is_stopping():
                     self._run_once(lease, schedule, version, now)
-                return 0.0
-        return min(self._interval / 2, _BUSY_POLL_S)
+        except ConflictError:  # Another process holds the lease, or has changed the schedule.
+            return min(self._interval / 2, _BUSY_POLL_S)
+        return 0.0
 
     def _run_once(self, lease: Lease, schedule: TaskSchedule, version: int, started: float) -> None:
         context = _RunContext(self._storage, self._pool, TransactionOptions(fence=lease.fence(self._storage)))
