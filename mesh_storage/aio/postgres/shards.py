@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
-from mesh_storage.sharding.shard_map import FEATURES, SHARDS, ShardMap
+from mesh_storage.sharding.shard_map import FEATURES, IS_DISTRIBUTED, SHARDS, ShardMap
 from mesh_storage.util.clock import now
 
 _MAX_AGE_S = 2.0
@@ -15,10 +14,14 @@ async def is_single_server(transaction: AsyncTransaction) -> bool:
 
     A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
     """
+    if transaction.pool.is_distributed:
+        return False
     connection = transaction.connection
     if connection.is_distributed is None:
         ((is_distributed,),) = await transaction.fetch_all(IS_DISTRIBUTED)
         connection.is_distributed = bool(is_distributed)
+    if connection.is_distributed:
+        transaction.pool.is_distributed = True
     return not connection.is_distributed
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.sql.claim import DISTRIBUTED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
 from mesh_storage.messaging.types import distinct_names
 from mesh_storage.postgres.statement import Statement
@@ -43,11 +42,19 @@ def _queue(
     """
     if expires:
         more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
-    # Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery
-    # is then reused for the new message and keeps its position in the queue.
     return f"""
         INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
-        SELECT {values}, {due} FROM {source}
+        SELECT {values}, {due} FROM {source} {reuse_orphan(expires=expires)}
+    """
+
+
+def reuse_orphan(*, expires: bool) -> str:
+    """Return the ON CONFLICT clause for inserting deliveries.
+
+    Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery is
+    then reused for the new message and keeps its position in the queue.
+    """
+    return f"""
         ON CONFLICT (message_id, receiver) DO UPDATE SET
             state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
             available_at = excluded.available_at, {"expires_at = excluded.expires_at," if expires else ""}
@@ -126,11 +133,13 @@ SEND_MANY = _queueing(
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
     answer="count(*)",
 )
+# A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
+# format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
 QUEUE_MANY = _queueing(
     f"""
     UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
     WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
-    RETURNING m.id, m.to_node, input.position
+    RETURNING m.id, m.to_node, input.position, CAST(NULL AS aclitem) AS as_text
     """,
     values="id, to_node",
     source="stored ORDER BY position",
@@ -179,11 +188,6 @@ SEND_EACH = {keyed: _send_each(keyed=keyed) for keyed in (False, True)}
 
 The dictionary key is True if the messages have ordering keys. Each ordering group may then occur only once, and each
 row ends with the ordering key of the stored delivery.
-"""
-IS_DISTRIBUTED = statement(DISTRIBUTED)
-"""Returns whether message ids are unique only per receiver, which is the case in a distributed database.
-
-Citus cannot lock rows of several receivers in one query, so it does not accept SKIP LOCKED in such a query.
 """
 
 

@@ -4,8 +4,7 @@
 
 from __future__ import annotations
 
-from mesh_storage.messaging.sql.enqueue import IS_DISTRIBUTED
-from mesh_storage.sharding.shard_map import FEATURES, SHARDS, ShardMap
+from mesh_storage.sharding.shard_map import FEATURES, IS_DISTRIBUTED, SHARDS, ShardMap
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.util.clock import now
 
@@ -17,10 +16,14 @@ def is_single_server(transaction: Transaction) -> bool:
 
     A distributed database rejects statements that span several receivers or nodes. The result is cached per connection.
     """
+    if transaction.pool.is_distributed:
+        return False
     connection = transaction.connection
     if connection.is_distributed is None:
         ((is_distributed,),) = transaction.fetch_all(IS_DISTRIBUTED)
         connection.is_distributed = bool(is_distributed)
+    if connection.is_distributed:
+        transaction.pool.is_distributed = True
     return not connection.is_distributed
 
 
