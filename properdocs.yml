@@ -12,6 +12,7 @@ nav:
   - Use:
       - Guide: guide.md
       - Application models: application-models.md
+      - Recipes: recipes.md
       - Row-level security and tenants: tenants.md
       - Engine and pool listeners: listeners.md
       - Semantics: semantics.md
