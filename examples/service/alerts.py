@@ -30,8 +30,10 @@ async def alerts(uow: AsyncUnitOfWork) -> list[Alert]:
     return [alert async for alert in uow.repository(Alert).stream(Alert.ended_at.is_(None))]
 
 
-async def end_alerts(uow: AsyncUnitOfWork) -> None:
-    """End the alerts of nodes that have resumed sending heartbeats."""
+async def update_alerts(uow: AsyncUnitOfWork, silent_after_s: float) -> None:
+    """End the alerts of nodes that have resumed sending heartbeats, and open one for each node that has stopped."""
     back = select(NodeState.node_id).where(NodeState.lost_at.is_(None))
     ended = update(Alert).where(Alert.ended_at.is_(None), Alert.node_id.in_(back))
     await uow.session.execute(ended.values(ended_at=func.now()))
+    lost = await uow.node_states.mark_lost(silent_after_s)
+    await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)

@@ -29,7 +29,7 @@ from mesh_storage import (
 )
 from mesh_storage.aio import AsyncMeshStorage
 from service.api import router
-from service.background import PREFIX, maintain, running, stand_for_leader, workers
+from service.background import PREFIX, running, stand_for_leader, workers
 
 logger = logging.getLogger("service")
 
@@ -60,7 +60,7 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
             await (await uow.session.connection()).run_sync(migrate)
         async with storage.mirror("routing_table") as table, storage.mirror("runtime_config", prefix=PREFIX) as config:
             app.state.storage, app.state.routing_table, app.state.config = storage, table, config
-            works = [stand_for_leader(storage, name, config), maintain(storage), *workers(storage)]
+            works = [stand_for_leader(storage, name), *workers(storage, config)]
             async with running(*works, on_failure=app.state.on_failure):
                 yield
     meters.shutdown()

@@ -1,4 +1,4 @@
-"""The service's background tasks: message delivery, leader election and maintenance."""
+"""The service's background tasks: message delivery, node alerts, maintenance and leader election."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from mesh_storage import MeshStorageError
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from service.alerts import Alert, end_alerts
+from service.alerts import update_alerts
 from service.arrivals import QUEUE, carry
 from service.routing import best_routes
 
@@ -24,6 +24,7 @@ _MAX_SILENCE_S = 86_400.0
 _TTL = timedelta(seconds=5)
 _POLL_INTERVAL_S = 0.5
 _MAINTAIN_EVERY_S = 60.0
+_RETENTION = timedelta(days=7)
 _RETRY_DELAY_S = 1.0
 _WORKERS = 2
 _MOST_ATTEMPTS = 4
@@ -45,7 +46,7 @@ def silent_after_s(config: AsyncMirror) -> float:
 async def running(*works: Coroutine[Any, Any, None], on_failure: Callable[[], None]) -> AsyncGenerator[None, None]:
     """Run coroutines in the background during a block. If one fails, log the error and call `on_failure`.
 
-    When the block exits, each consumer finishes the message that it is handling.
+    When the block exits, each consumer finishes the message that it is handling, and each periodic task its run.
     """
 
     def check_result(task: asyncio.Task[None]) -> None:
@@ -64,52 +65,35 @@ async def running(*works: Coroutine[Any, Any, None], on_failure: Callable[[], No
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def workers(storage: AsyncMeshStorage) -> list[Coroutine[Any, Any, None]]:
-    """Return this process's consumers, which share the queue with the consumers of all other processes."""
-    return [storage.consume(QUEUE, carry, lease=_HANDOVER, max_attempts=_MOST_ATTEMPTS) for _ in range(_WORKERS)]
+def workers(storage: AsyncMeshStorage, config: AsyncMirror) -> list[Coroutine[Any, Any, None]]:
+    """Return this process's consumers and periodic tasks, which share their work with all other processes."""
+    return [
+        *(storage.consume(QUEUE, carry, lease=_HANDOVER, max_attempts=_MOST_ATTEMPTS) for _ in range(_WORKERS)),
+        storage.every("alerts", _POLL_INTERVAL_S, lambda uow: update_alerts(uow, silent_after_s(config))),
+        storage.every("maintain", _MAINTAIN_EVERY_S, lambda _: storage.maintain(messages_older_than=_RETENTION)),
+    ]
 
 
-async def stand_for_leader(storage: AsyncMeshStorage, name: str, config: AsyncMirror) -> None:
+async def stand_for_leader(storage: AsyncMeshStorage, name: str) -> None:
     """Act as the leader whenever no other process holds the leader lease."""
     while True:
         async with storage.lease(LEASE, name.encode(), ttl=_TTL) as lease:
             logger.info("%s is now the leader", name)
             try:
-                async with asyncio.TaskGroup() as group:
-                    routes = group.create_task(compute_routes(storage, lease))
-                    await watch_over_nodes(storage, lease, config)
-                    routes.cancel()
-            except* MeshStorageError as errors:
-                logger.warning("%s is no longer the leader: %s", name, errors.exceptions[0])
+                await compute_routes(storage, lease)
+            except MeshStorageError as error:
+                logger.warning("%s is no longer the leader: %s", name, error)
         await asyncio.sleep(_RETRY_DELAY_S)
 
 
 async def compute_routes(storage: AsyncMeshStorage, lease: AsyncLease) -> None:
-    """Recompute the routing table after each change to the routes."""
+    """Recompute the routing table after each change to the routes, for as long as this process is the leader."""
     async with storage.mirror("routes") as routes:
-        while True:
-            # Compute in a thread so that the event loop can keep renewing the lease.
-            table = await asyncio.to_thread(best_routes, routes.values())
-            # The write fails if another process has become the leader.
-            await storage.with_options(lease=lease).routing_table.replace_all(table)
-            await routes.wait()
-
-
-async def watch_over_nodes(storage: AsyncMeshStorage, lease: AsyncLease, config: AsyncMirror) -> None:
-    """Open and end node alerts for as long as this process is the leader."""
-    while lease.held:
-        async with storage.begin(lease=lease) as uow:
-            await end_alerts(uow)
-            lost = await uow.node_states.mark_lost(silent_after_s(config))
-            await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)
-        await asyncio.sleep(_POLL_INTERVAL_S)
-
-
-async def maintain(storage: AsyncMeshStorage) -> None:
-    """Delete expired data and messages older than seven days, once per minute."""
-    while True:
-        try:
-            await storage.maintain(messages_older_than=timedelta(days=7))
-        except MeshStorageError as error:  # The next maintenance run will do the skipped work.
-            logger.warning("maintenance failed: %s", error)
-        await asyncio.sleep(_MAINTAIN_EVERY_S)
+        changed = True
+        while lease.held:
+            if changed:
+                # Compute in a thread so that the event loop can keep renewing the lease.
+                table = await asyncio.to_thread(best_routes, routes.values())
+                # The write fails if another process has become the leader.
+                await storage.with_options(lease=lease).routing_table.replace_all(table)
+            changed = await routes.wait(_POLL_INTERVAL_S)

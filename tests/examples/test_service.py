@@ -22,7 +22,7 @@ import httpx
 import psycopg
 import pytest
 
-from mesh_storage import MeshStorage, Route
+from mesh_storage import MeshStorage, Message, Route
 from mesh_storage.testing import Databases
 from tests.examples.browser import browsing
 from tests.examples.conftest import EXAMPLES, rows
@@ -362,13 +362,33 @@ def test_example_service_elects_new_leader_after_leader_is_killed(start: Start) 
     assert second.overview()["leader"] != leader
 
 
+def test_example_service_regains_lost_lease_while_routes_are_unchanged(service: Service) -> None:
+    a, b = service.join("north", "a", "b")
+    service.link(a, b, 1)
+    assert service.routes((a, b))
+    with MeshStorage.open(service.database) as storage:
+        storage.state.delete("service.leader")
+    assert service.sees(lambda mesh: mesh["leader"])
+
+
+def test_example_service_deletes_messages_after_seven_days(start: Start, mesh_storage_url: str) -> None:
+    with MeshStorage.open(mesh_storage_url) as storage:
+        for days in (6, 8):
+            sent = int(time.time()) - days * 86_400
+            storage.messages.store(Message(id=f"{days} days", from_node="a", to_node="b", content=b"", timestamp=sent))
+    start()
+    assert eventually(lambda: rows(mesh_storage_url, "SELECT id FROM mesh_messages") == [("6 days",)])
+
+
 def test_example_service_releases_lease_and_connections_on_shutdown(start: Start, mesh_storage_url: str) -> None:
     service = start()
     assert service.sees(lambda mesh: mesh["leader"])
+    schedules = {("mesh_storage/tasks/alerts",), ("mesh_storage/tasks/maintain",)}
+    assert eventually(lambda: schedules <= set(rows(mesh_storage_url, "SELECT key FROM mesh_state")))
     began = time.monotonic()
     service.end()
     assert time.monotonic() - began < 5, "shorter than the lease: it was given back, not left to expire"
-    assert rows(mesh_storage_url, "SELECT FROM mesh_state") == []
+    assert set(rows(mesh_storage_url, "SELECT key FROM mesh_state")) == schedules, "no lease is left"
     left = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     assert eventually(lambda: not rows(mesh_storage_url, left))
 
