@@ -76,12 +76,13 @@ def nodes(uow: UnitOfWork) -> None:
     node = uow.nodes.get_by_name("gw-1", load=[Node.state])
     node.port = 9443
     node = uow.nodes.update(node)  # Saves the changed attributes.
+    node = uow.nodes.label(node.id, {"site": "ams", "retired": None})  # Sets one label and removes another.
     print(uow.nodes.count(name_contains="gw"))
     page = uow.nodes.page(name_contains="gw", order_by=Node.name, limit=5)  # Pass after=page.next for the next page.
     print(page.items)
     print([node.name for node in uow.nodes.stream(Node.port == 8443)])
     print({node.name: state and state.state for node, state in uow.nodes.with_state()})
-    print(uow.nodes.list(name_contains="gw", order_by="name", limit=3))
+    print(uow.nodes.list(selector="site in (ams,fra),!retired", order_by="name", limit=3))
     print(uow.nodes.first(status="STATUS_PENDING", for_update="skip_locked"))
     assert uow.nodes.exists(Node.port == 9443)
     assert node.id in uow.nodes.get_many([node.id])

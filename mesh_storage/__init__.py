@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     )
     from mesh_storage.nodes.filters import NodeOrder
     from mesh_storage.nodes.route_directions import RouteDirection
+    from mesh_storage.nodes.selectors import Selector
     from mesh_storage.orm.criteria_cache import Criterion
     from mesh_storage.orm.keyset import OrderBy
     from mesh_storage.orm.model_info import ForUpdate
@@ -149,6 +150,7 @@ __all__ = [
     "RoutingTableRepository",
     "RuntimeConfigRepository",
     "SchemaMismatchError",
+    "Selector",
     "SerializationError",
     "SessionClass",
     "Settings",
@@ -201,6 +203,7 @@ if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` wo
         "Mirror": "sync.mirror",
         "ModelRepository": "sync.repositories",
         "NodeOrder": "nodes.filters",
+        "Selector": "nodes.selectors",
         "NodeRepository": "sync.repositories",
         "NodeStateRepository": "sync.repositories",
         "OrderBy": "orm.keyset",

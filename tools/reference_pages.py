@@ -99,6 +99,7 @@ ALIASES = (
     "Criterion",
     "OrderBy",
     "NodeOrder",
+    "Selector",
     "Load",
     "ForUpdate",
     "SessionClass",

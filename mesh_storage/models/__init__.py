@@ -7,6 +7,7 @@ from mesh_storage.models.delivery_tables import DELIVERIES, LANES
 from mesh_storage.models.hidden_attributes import hide_deferred
 from mesh_storage.models.infrastructure import Mesh, Node, Route
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
+from mesh_storage.models.labels import LabelsAttribute
 from mesh_storage.models.raft_tables import ENTRIES, GROUPS, HARD_STATE
 from mesh_storage.models.runtime import ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry
 
@@ -17,6 +18,7 @@ for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, Routi
     hide_deferred(model)
     type.__setattr__(model, "__init__", quick_constructor(model))
     LIBRARY_OBJECTS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
+type.__setattr__(Node, "labels", LabelsAttribute(Node))
 alembic_hooks.follow_alembic()
 
 __all__ = [

@@ -12,7 +12,8 @@ from typing import Any
 from sqlalchemy import inspect
 
 from mesh_storage.models.base import UNWRITTEN, Entity
-from mesh_storage.models.inspection import attribute_names, deferred_names, public_name
+from mesh_storage.models.inspection import LABELS, attribute_names, deferred_names, public_name
+from mesh_storage.models.labels import LabelsAttribute
 
 
 def quick_constructor(model: Any) -> Callable[..., None]:
@@ -27,6 +28,8 @@ def quick_constructor(model: Any) -> Callable[..., None]:
 
     def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
         if type(self) is model:
+            if "labels" in values and isinstance(vars(model).get("labels"), LabelsAttribute):
+                values[LABELS] = values.pop("labels")
             if not are_columns(values):
                 _check_names(model, values)
             elif not any(on_set) and len(on_init) == builtin_listener_count:

@@ -5,6 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from sqlalchemy import CheckConstraint, ForeignKey, Index, Numeric, String, Text, text
+from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import Mapped, foreign, mapped_column, relationship, synonym
 
 from mesh_storage.models.base import Versioned, new_id
@@ -24,6 +25,7 @@ from mesh_storage.models.column_types import (
     status,
     ulid,
 )
+from mesh_storage.models.labels import LABELS_CHECK
 from mesh_storage.models.runtime import NodeState
 
 
@@ -82,6 +84,15 @@ class Node(Versioned):
         Index(None, "node_name", "node_id"),
         Index(None, "mesh_id", "node_id", postgresql_where=text("mesh_id IS NOT NULL")),
         Index("nodes_created_node_id_idx", text(in_python("created")), "node_id", info=NOT_REFLECTED),
+        CheckConstraint(LABELS_CHECK, name="mesh_labels"),
+        Index(
+            None,
+            "mesh_labels",
+            postgresql_using="gin",
+            postgresql_ops={"mesh_labels": "jsonb_path_ops"},
+            postgresql_with={"fastupdate": "off"},
+            postgresql_where=text("mesh_labels <> '{}'"),
+        ),
     )
 
     id: Mapped[ULIDKey] = mapped_column("node_id", default=partial(new_id, "node"), info=ULID | {"prefix": "node"})
@@ -113,6 +124,14 @@ class Node(Versioned):
         Text, ForeignKey("mesh.mesh_id", ondelete="CASCADE", onupdate="CASCADE"), default=None, info=ULID
     )
     """The ID of the node's mesh, if any. Deleting the mesh also deletes the node."""
+    mesh_labels: Mapped[dict[str, str]] = mapped_column(
+        JSONB(none_as_null=True), default=None, server_default=text("'{}'::jsonb")
+    )
+    """The column that stores `labels`. Use `labels`, unless your subclass has its own attribute with that name."""
+    if TYPE_CHECKING:
+        labels: Mapped[dict[str, str]] = mapped_column(default=None)
+        """Up to 64 labels, by which `selector=` finds the node. Keys follow Kubernetes' rules, and values are any text
+        of up to 255 characters."""
     node_id = synonym("id")
 
     # These relationships are loaded only with explicit options such as `selectinload()`. The database cascades deletes.

@@ -12,6 +12,8 @@ from sqlalchemy.orm import registry
 if TYPE_CHECKING:
     from mesh_storage.models.base import Base, Versioned
 
+LABELS = "mesh_labels"
+"""The name of the column and of the mapped attribute behind `Node.labels`."""
 LIBRARY_OBJECTS: set[Any] = set()
 """The columns, indexes and constraints that the library defines, excluding any added by application subclasses."""
 REGISTRIES = WeakSet[registry]()
@@ -70,12 +72,17 @@ def deferred_names(model: type[Base]) -> frozenset[str]:
     return frozenset(each.key for each in attributes if each.deferred and hasattr(model, unlisted(each.key)))
 
 
+def is_labels(column: Any) -> bool:
+    """Return whether a column is the one that stores node labels."""
+    return column in LIBRARY_OBJECTS and column.name == LABELS
+
+
 def public_name(name: str) -> str:
-    """Return an attribute's public name, which is the mapped name without the `withheld_` prefix.
+    """Return an attribute's public name, which is `labels` or the mapped name without the `withheld_` prefix.
 
     Serializers see only the mapped name.
     """
-    return name.removeprefix("withheld_")
+    return "labels" if name == LABELS else name.removeprefix("withheld_")
 
 
 def unlisted(name: str) -> str:

@@ -14,9 +14,11 @@ from sqlalchemy import orm
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import in_python
 from mesh_storage.models.inspection import table_of
-from mesh_storage.orm.criteria_cache import Rows
+from mesh_storage.nodes import label_sql
+from mesh_storage.nodes.selectors import Selector, parse_selector
+from mesh_storage.orm.criteria_cache import Bound, Rows
 from mesh_storage.orm.keyset import LIMIT, KeysetPosition, Listing
-from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.types.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.tables import pagination, validation
@@ -88,10 +90,12 @@ class NodeListing(Listing[M]):
         criteria: Iterable[Any],
         order_by: Any,
         *,
-        mesh_id: str | None,
-        status: str | Iterable[str] | None,
-        region_id: str | None,
-        name_contains: str | None,
+        mesh_id: str | None = None,
+        status: str | Iterable[str] | None = None,
+        region_id: str | None = None,
+        name_contains: str | None = None,
+        selector: Selector | None = None,
+        selected: Rows | None = None,
         is_paged: bool = True,
     ) -> None:
         self.criteria, filters = [*criteria], dict[str, Any]()
@@ -109,15 +113,28 @@ class NodeListing(Listing[M]):
             filters["name_contains"] = validation.text("name_contains", name_contains, 255, empty=True)
             part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
             self.criteria.append(sa.func.strpos(sa.func.lower(Node.name).collate("C"), part) > sa.literal_column("0"))
+        requirements = [] if selector is None else parse_selector(selector)
+        if requirements:
+            filters["selector"] = sorted(map(repr, map(tuple, requirements)))
+            self.criteria += label_sql.build_criteria(requirements)
+        self._uses_label_index = label_sql.uses_index(requirements)
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
         if self._named not in _ORDERS:
             self._named = None
-        joined = _joined(model.selected) if self._named == "last_seen" else None
+        joined = _joined(model.selected) if self._named == "last_seen" else selected
         super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
         self._unfiltered_order = None if filters else self._order
         self._order = repr((self._named or self._order, filters))
         indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
-        self._may_walk_far = not indexed.get(self._named or "", set(filters)).issuperset(filters)
+        # For a selector that no index supports, reading the nodes in sort order is the best plan.
+        narrowing = set(filters) if self._uses_label_index else filters.keys() - {"selector"}
+        self._may_walk_far = not indexed.get(self._named or "", narrowing).issuperset(narrowing)
+
+    def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
+        """Return the query for a list. The first nodes that match a selector are read like a page; see `_part`."""
+        if self._uses_label_index and self._may_walk_far and limit and not offset and not for_update:
+            return self.page(None, limit)
+        return super().rows(limit, for_update, offset=offset, is_ordered=is_ordered)
 
     def after(self, cursor: str) -> KeysetPosition:
         """Decode a pagination cursor into a sort key. Cursors from earlier releases are also accepted."""

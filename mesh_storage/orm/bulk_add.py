@@ -13,6 +13,7 @@ from typing import Any
 from weakref import ref
 
 from mesh_storage.models.base import WRITTEN, is_new, new_ids
+from mesh_storage.models.inspection import LABELS
 from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.column_defaults import Columns
 from mesh_storage.orm.model_info import Model
@@ -53,15 +54,16 @@ class UniformBatch:
 
     def sent(self, held: list[dict[str, Any]], part: slice) -> list[Sent]:
         """Validate a slice of the batch, and return the values to send for each object."""
-        owners, model = held[part], self._model
-        columns = {
-            name: validation.of_column(model.values[name].field, model.columns[name]).column(
-                values_of(name, owners), owners
-            )
-            for name in self._given
-        }
+        owners = held[part]
+        columns = {name: self._build_check(name).column(values_of(name, owners), owners) for name in self._given}
         columns |= {name: values[part] for name, values in self._generated.items()}
         return list(map(dict[str, Any], map(zip, repeat(tuple(columns)), zip(*columns.values(), strict=True))))
+
+    def _build_check(self, name: str) -> validation.Check:
+        values = self._model.values[name]
+        if name == LABELS:
+            return validation.Check(values.send)
+        return validation.of_column(values.field, self._model.columns[name])
 
     def take(self, entities: Sequence[Any], rows: Sequence[Row], writes: UndoLog) -> None:
         """Fill in each object's unset attributes from its inserted row.
@@ -71,7 +73,7 @@ class UniformBatch:
         positions = {name: position for position, name in enumerate(self._model.columns) if name not in self._given}
         values_of_row, generated = itemgetter(*positions.values()), self._columns.generated - {*self._given}
         writes.before.append(partial(_forget, list(map(ref, entities)), generated))
-        for entity, row in zip(entities, rows, strict=True):
+        for entity, row in zip(entities, self._model.read(rows), strict=True):
             entity.__dict__.update(zip(positions, values_of_row(row), strict=True))
             setattr(entity, WRITTEN, writes)
 

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, cast
 import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.inspection import LIBRARY_OBJECTS
+from mesh_storage.models.inspection import LIBRARY_OBJECTS, is_labels
 from mesh_storage.orm.model_info import Model
 from mesh_storage.tables import validation
 
@@ -74,7 +74,8 @@ class Columns:
         self.writable = columns.keys() - fixed
         self.json_nulls = named(lambda each: each.type.should_evaluate_none)
         """The attributes for which None is stored as a value, such as JSON null, instead of SQL NULL."""
-        self.required = self.ours & self.writable - named(lambda each: each.nullable) - self.defaults.in_python.keys()
+        optional = named(lambda column: column.nullable or is_labels(column))
+        self.required = self.ours & self.writable - optional - self.defaults.in_python.keys()
         self.overwritten = {
             *fixed,
             *self.renewed.in_sql,

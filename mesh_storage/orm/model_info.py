@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast
 from uuid import UUID
 
@@ -14,7 +14,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
-from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, public_name, unlisted
+from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, is_labels, public_name, unlisted
 from mesh_storage.models.name_collisions import check_declared
 from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm import mutation_tracking
@@ -25,6 +25,7 @@ from mesh_storage.orm.equal_children import protect_equal_children
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.labels import decode_labels, encode_labels
 from mesh_storage.tables.row_loader import Loader
 
 M = TypeVar("M")
@@ -66,9 +67,11 @@ class Model(Generic[M]):
         """The attributes whose values the library can validate."""
         self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
         self.documents = [
-            name for name, each in self.columns.items() if mutation_tracking.is_mutable_type(stored_type(each.type))
+            name
+            for name, each in self.columns.items()
+            if mutation_tracking.is_mutable_type(stored_type(each.type)) and not is_labels(each)
         ]
-        """The attributes whose values can be mutated in place, such as JSON and arrays."""
+        """The attributes whose values can be mutated in place, such as JSON and arrays. Labels track themselves."""
         self.python_defaults = {name for name, each in self.columns.items() if _has_python_default(each)}
         generator = mapper.version_id_generator if mapper.version_id_col is not None else None
         self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
@@ -86,7 +89,9 @@ class Model(Generic[M]):
 
     @cached_property
     def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
-        readers = [] if self.is_binary else [reader(each.type) for each in self._read.values()]
+        if self.is_binary:
+            return [(number, decode_labels) for number, column in enumerate(self._read.values()) if is_labels(column)]
+        readers = [reader(each.type) for each in self._read.values()]
         return [(number, read) for number, read in enumerate(readers) if read is not None]
 
     @cached_property
@@ -295,7 +300,8 @@ class Model(Generic[M]):
         """
         if not rows:
             return iter(())
-        entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(self.read(rows))
+        values = rows if self.is_binary else self.read(rows)
+        entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(values)
         return map(self._loaded, entities) if self.documents or self.computed or self._listens("load") else entities
 
     def one(self, row: Row) -> M:
@@ -386,6 +392,8 @@ def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
 
 
 def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
+    if is_labels(column):
+        return Values(field, column, validation.Check(partial(encode_labels, field)))
     check = validation.of_key if is_key else validation.of_column
     is_json = isinstance(column.type, sa.JSON)
     return Values(field, column, check(field, column) if column in LIBRARY_OBJECTS and not is_json else None)

@@ -12,6 +12,7 @@ from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecu
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
+from mesh_storage.models.inspection import is_labels
 from mesh_storage.orm.bulk_refresh import reload_columns
 from mesh_storage.orm.mutation_tracking import differs, fingerprint, record_fingerprints
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
@@ -146,7 +147,11 @@ def _loaded_columns(state: InstanceState[Any]) -> list[str]:
 
 @cache
 def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
-    return tuple(each.key for each in mapper.column_attrs if isinstance(each.columns[0].type, JSON))
+    return tuple(
+        each.key
+        for each in mapper.column_attrs
+        if isinstance(each.columns[0].type, JSON) and not is_labels(each.columns[0])
+    )
 
 
 @cache

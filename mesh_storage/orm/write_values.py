@@ -16,8 +16,10 @@ from sqlalchemy.orm import InstanceState, make_transient
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import Node
 from mesh_storage.models.base import Base, is_new
-from mesh_storage.models.inspection import unlisted
+from mesh_storage.models.inspection import LABELS, unlisted
+from mesh_storage.models.labels import has_library_labels
 from mesh_storage.models.undo_log import UndoLog, mark_written
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.column_codecs import is_sql
@@ -26,6 +28,7 @@ from mesh_storage.orm.model_info import M, Model
 from mesh_storage.orm.write_sql import Sent, Writing
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
+from mesh_storage.tables.labels import check_labels
 from mesh_storage.tables.sql import attributes_of, values_of
 
 T = TypeVar("T")
@@ -57,6 +60,17 @@ def changed_relationships(held: Mapping[str, Any]) -> list[str]:
         and not each.viewonly
         and (state.has_identity or any(related is not None for related in state.attrs[each.key].history.added))
     ]
+
+
+def check_changed_labels(entities: Iterable[object]) -> None:
+    """Validate the node labels that a session is about to write."""
+    for entity in entities:
+        if isinstance(entity, Node):
+            state = sa.inspect(entity)
+            labels = state.dict.get(LABELS)
+            is_written = not state.has_identity or LABELS in state.committed_state
+            if is_written and labels is not None and not is_sql(labels.__class__):
+                check_labels(f"{type(entity).__name__}.labels", labels)
 
 
 class Objects(Generic[M]):
@@ -237,6 +251,8 @@ class Objects(Generic[M]):
             )
         # Skip `mesh_id` if it was never set, so that code unaware of meshes does not remove a node from its mesh.
         skipped = model.unlisted | columns.overwritten | {"mesh_id"} - held.keys()
+        if held.get(LABELS) is None:
+            skipped |= {LABELS}
         if state.has_identity:  # An attribute that is expired or was never loaded cannot have been changed.
             skipped |= columns.ours - held.keys() - state.committed_state.keys()
         ours = {name: getattr(entity, name) for name in columns.ours - skipped}
@@ -290,6 +306,8 @@ class Objects(Generic[M]):
         return named
 
     def _name(self, attribute: Any) -> str:
+        if isinstance(attribute, str) and attribute == "labels" and has_library_labels(self._model.model):
+            return LABELS
         is_own = issubclass(self._model.model, getattr(attribute, "class_", type))
         return str(attribute.key if is_own else attribute)
 

@@ -20,10 +20,12 @@ from typing import Any, Generic, TypeVar
 
 from sqlalchemy.dialects.postgresql import JSONB
 
+from mesh_storage.models import Node
 from mesh_storage.models.base import Base
-from mesh_storage.models.inspection import attribute_names, columns_of, deferred_names, key_names, unlisted
+from mesh_storage.models.inspection import LABELS, attribute_names, columns_of, deferred_names, key_names, unlisted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types import jsonb
+from mesh_storage.tables.labels import BINARY_EMPTY, decode_labels
 
 M = TypeVar("M", bound=Base)
 T = TypeVar("T")
@@ -64,7 +66,7 @@ class Loader(Generic[T]):
     def __init__(self, model: Any, names: tuple[str, ...] = ()) -> None:
         """Generate a loader for all columns of the model, or for rows that start with the attributes in `names`.
 
-        If `names` is given, the JSON values in the rows must already be decoded.
+        If `names` is given, the JSON values in the rows must already be decoded, except for node labels.
         """
         columns, names = () if names else columns_of(model), names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
@@ -74,6 +76,8 @@ class Loader(Generic[T]):
             received = ", ".join("_" if number in self._json else value for number, value in enumerate(values))
             each = f"({received}), {', '.join(values[number] for number in self._json)} in zip(rows, *documents)"
         deferred, named = deferred_names(model), dict(zip(names, values, strict=True))
+        if not columns and LABELS in named and issubclass(model, Node):
+            named[LABELS] = f"{{}} if {named[LABELS]} == {BINARY_EMPTY!r} else decode_labels({named[LABELS]})"
         listed = ", ".join(f"{name!r}: {value}" for name, value in named.items() if name not in deferred)
         aside = "".join(f"; entity.{unlisted(name)} = {named[name]}" for name in deferred & named.keys())
         build = f"entity = new(model); entity.__dict__ = {{{listed}}}{aside}"
@@ -92,6 +96,7 @@ class Loader(Generic[T]):
             build=build,
         )
         functions: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
+        functions["decode_labels"] = decode_labels
         functions["new_instance"] = model.__mapper__.class_manager.new_instance
         functions["identity_class"] = model.__mapper__.identity_key_from_primary_key(())[0]
         exec(code, functions)  # noqa: S102 - only attribute names are interpolated

@@ -221,6 +221,8 @@ def create_index(
     table: str,
     columns: str,
     *,
+    using: str = "",
+    storage: str = "",
     where: str = "",
     unique: bool = False,
     nulls_distinct: bool = True,
@@ -240,11 +242,11 @@ def create_index(
     concurrently = "" if _in_callers_transaction() else "CONCURRENTLY "
     if online and concurrently:
         _await_old_transactions()
-    statement = f"CREATE {'UNIQUE ' if unique else ''}INDEX {concurrently}IF NOT EXISTS {name} ON {table} ({columns})"
-    if not nulls_distinct:
-        statement += " NULLS NOT DISTINCT"
-    if where:
-        statement += f" WHERE {where}"
+    target = f"{table} USING {using}" if using else table
+    statement = f"CREATE {'UNIQUE ' if unique else ''}INDEX {concurrently}IF NOT EXISTS {name} ON {target} ({columns})"
+    statement += "" if nulls_distinct else " NULLS NOT DISTINCT"
+    statement += f" WITH ({storage})" if storage else ""
+    statement += f" WHERE {where}" if where else ""
     for repairs_left in reversed(range(_REPAIRS if online and repair else 1)):
         drop_index(name)
         if repair:

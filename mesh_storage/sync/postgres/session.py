@@ -26,6 +26,7 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersio
 from mesh_storage.models.undo_log import UndoLog
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.session_tracker import SessionTracker
+from mesh_storage.orm.write_values import check_changed_labels
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage.sync.concurrency import call_back
@@ -183,6 +184,7 @@ class JoinedSession(Session):
             self._joined.writes.note_change(each)
         compared = frozenset(map(_expected, chain(changed, self.deleted)))
         try:
+            check_changed_labels(chain(self.new, changed))
             with self.no_autoflush:  # Prevent a nested autoflush if a listener calls a repository.
                 super().flush(objects)
             for each in changed:

@@ -1,0 +1,104 @@
+"""The `Node.labels` attribute, which stores its value in the mapped attribute `Node.mesh_labels`.
+
+`labels` itself is not mapped, so an application can use that name for its own column, relationship or backref.
+SQLAlchemy's `MutableDict` is not used, because its load listener needs an instance state for every node that is read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from inspect import getattr_static
+from typing import Any, cast
+
+from sqlalchemy import event
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.util import get_annotations
+
+from mesh_storage.models.inspection import LABELS
+
+MAX_LABELS = 64
+"""The maximum number of labels on one node."""
+LABELS_CHECK = (
+    f"{LABELS} = '{{}}' OR jsonb_typeof({LABELS}) = 'object' "
+    f"""AND NOT {LABELS} @? 'strict $.* ? (@.type() != "string")' """
+    f"AND jsonb_array_length(jsonb_path_query_array({LABELS}, '$.*')) <= {MAX_LABELS}"
+)
+
+
+def _track(change: Callable[..., Any]) -> Any:
+    """Wrap a method of `dict` so that SQLAlchemy sees the change as an assignment, with the old value as history."""
+
+    def tracked(labels: TrackedLabels, /, *args: Any, **kwargs: Any) -> Any:
+        if labels.node is None:
+            return change(labels, *args, **kwargs)
+        held = vars(labels.node)
+        before = dict(labels)
+        result = change(labels, *args, **kwargs)
+        if held.get(LABELS) is labels:
+            held[LABELS] = before
+            setattr(labels.node, LABELS, labels)
+        elif held.get(LABELS) is None and labels and not before:
+            setattr(labels.node, LABELS, labels)
+        return result
+
+    return tracked
+
+
+class TrackedLabels(dict[str, str]):
+    """A dict that marks its node as modified when it changes. Copies and pickles of it are plain dicts."""
+
+    node: object = None
+
+    __setitem__ = _track(dict[str, str].__setitem__)
+    __delitem__ = _track(dict[str, str].__delitem__)
+    __ior__ = _track(dict[str, str].__ior__)
+    clear = _track(dict[str, str].clear)
+    pop = _track(dict[str, str].pop)
+    popitem = _track(dict[str, str].popitem)
+    setdefault = _track(dict[str, str].setdefault)
+    update = _track(dict[str, str].update)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+class LabelsAttribute:
+    """The descriptor behind `Node.labels`."""
+
+    def __init__(self, model: type) -> None:
+        self._model: Any = model
+        event.listen(model, "after_mapper_constructed", self._prefer_mixin, propagate=True)
+
+    def _prefer_mixin(self, _mapper: object, subclass: type) -> None:
+        """Keep the unmapped `labels` of a mixin visible, even if the mixin follows `Node` in the list of bases."""
+        for base in subclass.__mro__:
+            if base is not self._model and "labels" in vars(base) and has_library_labels(subclass):
+                type.__setattr__(subclass, "labels", vars(base)["labels"])
+
+    def __get__(self, node: object, owner: type) -> Any:
+        if node is None:
+            # SQLAlchemy would not map a mixin's column or a bare annotation if this descriptor appeared to override it.
+            if any(_declares_labels(base) for base in owner.__mro__ if base not in self._model.__mro__):
+                return cast("Any", super(self._model, owner)).labels
+            return getattr(owner, LABELS)
+        held = vars(node)
+        value: Any = getattr(node, LABELS) if "_sa_instance_state" in held else held.get(LABELS)
+        if value is not None and (getattr(value, "node", None) is node or not issubclass(value.__class__, dict)):
+            return value
+        labels = TrackedLabels(value or ())
+        labels.node = node
+        if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
+            held[LABELS] = labels
+        return labels
+
+    def __set__(self, node: object, labels: object) -> None:
+        setattr(node, LABELS, {} if labels is None and instance_state(node).has_identity else labels)
+
+
+def _declares_labels(base: type) -> bool:
+    return "labels" in vars(base) or "labels" in get_annotations(base)
+
+
+def has_library_labels(model: type) -> bool:
+    """Return whether a class is a node class whose `labels` attribute the application has not replaced."""
+    return isinstance(getattr_static(model, "labels", None), LabelsAttribute)
