@@ -17,6 +17,7 @@ from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
+from mesh_storage.nodes.selectors import Selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
@@ -28,6 +29,7 @@ from mesh_storage.sync.postgres.private_session import read_in_session
 from mesh_storage.sync.repositories.model import Load, ModelRepository, RuntimeReader
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import reads
+from mesh_storage.tables.labels import check_keys, check_labels
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 
@@ -59,6 +61,8 @@ class NodeRepository(ModelRepository[NodeT]):
         `by=[Node.name]` matches a node in any mesh. At the isolation level `repeatable read`, concurrent calls can then
         still add one name to different meshes.
 
+        A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears them.
+
         Raises:
             ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
         """
@@ -77,6 +81,25 @@ class NodeRepository(ModelRepository[NodeT]):
                 self._transaction.fail(error)
                 raise
         return listed
+
+    def label(self, node_id: str, labels: Mapping[str, str | None]) -> NodeT:
+        """Atomically set some labels of a node, remove those whose value is None, and return the node.
+
+        The node's other labels are kept, even if they are changed concurrently. An unchanged node is not written.
+
+        Raises:
+            NotFoundError: No node has this id.
+            InvalidInputError: A key or value is invalid, or the node would have more than 64 labels.
+        """
+        changes = check_keys("labels", labels)
+        added = check_labels("labels", {key: value for key, value in changes.items() if value is not None})
+        node = self.get(validation.text("node_id", node_id), for_update=True)
+        kept = {key: value for key, value in node.mesh_labels.items() if key not in changes}
+        merged = check_labels("labels", kept | added)
+        if merged == node.mesh_labels:
+            return node
+        node.mesh_labels = merged
+        return self.update(node)
 
     def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
@@ -104,6 +127,7 @@ class NodeRepository(ModelRepository[NodeT]):
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
+        selector: Selector | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         limit: int | None = None,
@@ -122,6 +146,7 @@ class NodeRepository(ModelRepository[NodeT]):
             status=status,
             region_id=region_id,
             name_contains=name_contains,
+            selector=selector,
             is_paged=False,
         )
         return self._list(listing, load, limit, for_update, offset=offset)
@@ -134,6 +159,7 @@ class NodeRepository(ModelRepository[NodeT]):
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
+        selector: Selector | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         for_update: ForUpdate = False,
@@ -147,6 +173,7 @@ class NodeRepository(ModelRepository[NodeT]):
             status=status,
             region_id=region_id,
             name_contains=name_contains,
+            selector=selector,
             is_paged=False,
         )
         return next(iter(self._list(listing, load, 1, for_update)), None)
@@ -159,6 +186,7 @@ class NodeRepository(ModelRepository[NodeT]):
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
+        selector: Selector | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         after: str | None = None,
@@ -172,6 +200,8 @@ class NodeRepository(ModelRepository[NodeT]):
             status: List only nodes with this status, or with one of these statuses.
             region_id: List only the nodes in this region.
             name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
+            selector: List only nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes'
+                syntax such as `"site in (ams,fra),role=gateway,!retired"`.
             order_by: Expressions such as `Node.created.desc()`, attribute names such as `created` (oldest first), or
                 `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
                 that have no state last. Sorting by `last_seen` reads all nodes and states. With that sort order, a node
@@ -191,6 +221,7 @@ class NodeRepository(ModelRepository[NodeT]):
             status=status,
             region_id=region_id,
             name_contains=name_contains,
+            selector=selector,
         )
         return self._page(listing, load, after, limit)
 
@@ -202,6 +233,7 @@ class NodeRepository(ModelRepository[NodeT]):
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
+        selector: Selector | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         batch_size: int = 1000,
@@ -215,6 +247,7 @@ class NodeRepository(ModelRepository[NodeT]):
             status=status,
             region_id=region_id,
             name_contains=name_contains,
+            selector=selector,
         )
         return self._stream(listing, load, batch_size)
 
@@ -226,9 +259,10 @@ class NodeRepository(ModelRepository[NodeT]):
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
+        selector: Selector | None = None,
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
-        """Return the exact number of nodes that match the filters of `page`. This requires a full scan."""
+        """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
         return super().count(
             *NodeListing(
                 self._model,
@@ -238,20 +272,28 @@ class NodeRepository(ModelRepository[NodeT]):
                 status=status,
                 region_id=region_id,
                 name_contains=name_contains,
+                selector=selector,
             ).criteria
         )
 
     @reads
+    def exists(self, *criteria: Criterion, selector: Selector | None = None) -> bool:
+        """Return whether any node matches all criteria and the label selector."""
+        if selector is None:
+            return super().exists(*criteria)
+        return self.first(*criteria, selector=selector) is not None
+
+    @reads
     def with_state(
-        self, *criteria: Criterion, mesh_id: str | None = None, batch_size: int = 1000
+        self, *criteria: Criterion, mesh_id: str | None = None, selector: Selector | None = None, batch_size: int = 1000
     ) -> Generator[tuple[NodeT, NodeState | None], None, None]:
         """Yield each matching node with its runtime state (None if it has none), in id order.
 
         If states are stored under both the node's id and its name, the more recently updated state is used. A state
         that is stored under a name is ignored while several nodes have that name.
         """
-        of_mesh = [] if mesh_id is None else [Node.mesh_id == validation.text("mesh_id", mesh_id)]
-        listing = Listing(self._model, [*criteria, *of_mesh], None, with_states(self._model))
+        selected = with_states(self._model)
+        listing = NodeListing(self._model, criteria, None, mesh_id=mesh_id, selector=selector, selected=selected)
         return self._with_states(listing, validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
     def _with_states(self, listing: Listing[NodeT], size: int) -> Generator[tuple[NodeT, NodeState | None], None, None]:
