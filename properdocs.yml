@@ -11,6 +11,7 @@ nav:
   - Overview: index.md
   - Use:
       - Guide: guide.md
+      - Node labels: labels.md
       - Application models: application-models.md
       - Row-level security and tenants: tenants.md
       - Engine and pool listeners: listeners.md

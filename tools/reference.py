@@ -24,7 +24,8 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarElementColumnDefault
 
 from mesh_storage.models import Base, column_types, infrastructure, runtime
-from mesh_storage.models.inspection import attribute_names, public_name, table_of
+from mesh_storage.models.inspection import attribute_names, is_labels, public_name, table_of
+from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.postgres.types.value_size import MAX_DEPTH
 from mesh_storage.tables import validation
 
@@ -61,7 +62,8 @@ def attributes(model: type[Base]) -> str:
         column_text = f"`{column.name}` {type_of(column)}"
         # Document the version's type as `int`. The version is None only until the object is first written.
         kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
-        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limits(column), descriptions[name]]
+        limit = f"at most {MAX_LABELS}; see [labels](labels.md)" if is_labels(column) else limits(column)
+        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limit, descriptions[name]]
         lines.append(f"| {' | '.join(cells)} |")
     relationships = model.__mapper__.relationships.items()
     if relationships:
@@ -93,6 +95,8 @@ def type_name(hint: Any) -> str:
         return "`JSON`"
     if hint is NoneType:
         return "`None`"
+    if typing.get_origin(hint) is dict:
+        return f"`{hint}`"
     if isinstance(hint, type):
         return f"`{hint.__name__}`"
     return " or ".join(map(type_name, typing.get_args(hint)))

@@ -127,7 +127,8 @@ class Node(Versioned):
     mesh_labels: Mapped[dict[str, str]] = mapped_column(
         JSONB(none_as_null=True), default=None, server_default=text("'{}'::jsonb")
     )
-    """The column that stores `labels`. Use `labels`, unless your subclass has its own attribute with that name."""
+    """The labels by which `selector=` finds the node. A subclass that has its own `labels` reads these as
+    `mesh_labels`."""
     if TYPE_CHECKING:
         labels: Mapped[dict[str, str]] = mapped_column(default=None)
         """Up to 64 labels, by which `selector=` finds the node. Keys follow Kubernetes' rules, and values are any text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import cache
@@ -79,6 +80,12 @@ _ORDERS: dict[str, Any] = {
 }
 _SCAN_LIMIT = sa.literal_column("10000", sa.Integer)
 _MICROSECOND = timedelta(microseconds=1)
+
+
+def _is_after_id(condition: Any) -> bool:
+    return getattr(condition.element, "operator", None) is operator.gt and condition.element.left in {
+        NODES.columns["id"]
+    }
 
 
 class NodeListing(Listing[M]):
@@ -179,6 +186,8 @@ class NodeListing(Listing[M]):
         """
         if not self._may_walk_far:
             return super()._part(rows, conditions, order)
+        if self._named == "id":  # A direct `with_state` continues with `Node.id > last`, so the scan must start there.
+            rows = rows.where(*filter(_is_after_id, conditions))
         matches = sa.and_(*conditions)
         ahead = rows.add_columns(matches.label(internal("matches"))).order_by(*order).limit(_SCAN_LIMIT).subquery()
         near = sa.select(*list(ahead.c)[:-1]).where(ahead.c[internal("matches")]).limit(LIMIT).cte()

@@ -40,10 +40,11 @@ FILL = (
     f"CREATE TEMPORARY TABLE numbers AS SELECT n FROM generate_series({FIRST}, {FIRST + ROWS - 1}) n",
     """INSERT INTO mesh (mesh_id, mesh_name, allow_join)
        SELECT 'mesh_' || lpad(n::text, 26, '0'), 'mesh-' || n, true FROM numbers""",
-    """INSERT INTO nodes (node_id, node_name, ip_address, status, region_id, mesh_id)
+    """INSERT INTO nodes (node_id, node_name, ip_address, status, region_id, mesh_id, mesh_labels)
        SELECT 'node_' || lpad(n::text, 26, '0'), 'node-' || n, '10.0.0.1',
               'STATUS_' || chr(65 + n % 26),
-              'region_' || lpad((n % 40)::text, 26, '0'), 'mesh_' || lpad((n % 1000 + 10001)::text, 26, '0')
+              'region_' || lpad((n % 40)::text, 26, '0'), 'mesh_' || lpad((n % 1000 + 10001)::text, 26, '0'),
+              jsonb_build_object('site', 's' || n % 200)
        FROM numbers""",
     """INSERT INTO routes (route_id, source_node_id, target_node_id, route_bidirectional)
        SELECT 'route_' || lpad(n::text, 26, '0'), 'node_' || lpad((n % 2000 + 10001)::text, 26, '0'),
@@ -674,3 +675,13 @@ def test_changes_since_reads_only_new_change_log_rows(url: str) -> None:
         assert uow.changes.since(cursor, NAMES).changes == []
         read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'mesh_changes'"
         assert uow.session.execute(text(read)).scalar_one() < 10
+
+
+@pytest.mark.parametrize("mode", ["custom", "generic"])
+@pytest.mark.parametrize("method", ["list", "first", "page", "count"])
+def test_equality_selector_uses_the_label_index(url: str, executed: Executed, method: str, mode: str) -> None:
+    ((sql, parameters),) = execute(url, executed, lambda uow: getattr(uow.nodes, method)(selector="site=s7,!retired"))
+    with psycopg.connect(url) as connection:
+        plan = list(steps(plan_of(connection, mode, sql, parameters)))
+    assert "nodes_mesh_labels_idx" in [step.get("Index Name") for step in plan]
+    assert "Seq Scan" not in [step["Node Type"] for step in plan]

@@ -167,6 +167,7 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "nodes.get_by_name": (lambda uow: uow.nodes.get_by_name("node-1"), ONE),
     "nodes.page of a part of a name": (lambda uow: uow.nodes.page(name_contains="-", order_by="name"), ONE),
     "nodes.page by last contact": (lambda uow: uow.nodes.page(order_by="last_seen"), ONE),
+    "nodes.label": (lambda uow: uow.nodes.label(NODE, {"site": "ams"}), TWO),
     "nodes.update": (lambda uow: uow.nodes.update(uow.nodes.get(NODE)), TWO),
     "nodes.with_state": (lambda uow: list(uow.nodes.with_state()), ONE),
     "routes.add": (lambda uow: uow.routes.add(route(4)), ONE),
