@@ -83,9 +83,8 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def _is_after_id(condition: Any) -> bool:
-    return getattr(condition.element, "operator", None) is operator.gt and condition.element.left in {
-        NODES.columns["id"]
-    }
+    comparison = condition.element
+    return getattr(comparison, "operator", None) is operator.gt and comparison.left.compare(Node.id.expression)
 
 
 class NodeListing(Listing[M]):
