@@ -11,7 +11,9 @@ nav:
   - Overview: index.md
   - Use:
       - Guide: guide.md
+      - Node labels: labels.md
       - Application models: application-models.md
+      - Recipes: recipes.md
       - Row-level security and tenants: tenants.md
       - Engine and pool listeners: listeners.md
       - Semantics: semantics.md
@@ -19,6 +21,7 @@ nav:
       - Watching for changes: watching.md
       - Message delivery: delivery.md
       - Queue comparison: queue-comparison.md
+      - Periodic tasks: tasks.md
       - Raft: raft.md
       - Caching: caching.md
       - Replicas: replicas.md

@@ -76,12 +76,13 @@ def nodes(uow: UnitOfWork) -> None:
     node = uow.nodes.get_by_name("gw-1", load=[Node.state])
     node.port = 9443
     node = uow.nodes.update(node)  # Saves the changed attributes.
+    node = uow.nodes.label(node.id, {"site": "ams", "retired": None})  # Sets one label and removes another.
     print(uow.nodes.count(name_contains="gw"))
     page = uow.nodes.page(name_contains="gw", order_by=Node.name, limit=5)  # Pass after=page.next for the next page.
     print(page.items)
     print([node.name for node in uow.nodes.stream(Node.port == 8443)])
     print({node.name: state and state.state for node, state in uow.nodes.with_state()})
-    print(uow.nodes.list(name_contains="gw", order_by="name", limit=3))
+    print(uow.nodes.list(selector="site in (ams,fra),!retired", order_by="name", limit=3))
     print(uow.nodes.first(status="STATUS_PENDING", for_update="skip_locked"))
     assert uow.nodes.exists(Node.port == 9443)
     assert node.id in uow.nodes.get_many([node.id])
@@ -289,7 +290,7 @@ def transactions(storage: MeshStorage) -> None:
 
 
 def coordination(storage: MeshStorage) -> None:
-    """Demonstrate consumers, leases, watches and mirrors."""
+    """Demonstrate consumers, periodic tasks, leases, watches and mirrors."""
     stop = threading.Event()
 
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
@@ -301,6 +302,7 @@ def coordination(storage: MeshStorage) -> None:
         uow.state.put_many({delivery.message.id: delivery.message.content for delivery in deliveries})
 
     storage.consume_batches("gw-3", handle_batch, batch=100, stop=stop)
+    storage.every("lost-nodes", 10, lambda uow: uow.node_states.mark_lost(older_than=90), stop=stop)
     with storage.lease("leader-of-routing", b"gw-2", ttl=10) as lease, storage.begin(lease=lease) as uow:
         uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # Commits only while the lease is held.
     with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:
