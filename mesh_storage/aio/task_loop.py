@@ -6,7 +6,6 @@ import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from mesh_storage.aio.callbacks import call_handler, call_work, check_work
 from mesh_storage.aio.concurrency import run_gracefully

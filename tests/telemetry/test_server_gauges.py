@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
 import logging
 import time
 from collections.abc import Iterator
@@ -17,6 +15,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
+from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
 from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.telemetry.server_gauges import QUERY
 from mesh_storage.testing import MessageFactory
