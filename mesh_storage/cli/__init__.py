@@ -39,8 +39,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run_command(options: argparse.Namespace) -> int:
-    from mesh_storage.cli import commands
-    from mesh_storage.errors import MeshStorageError
+    gc.disable()  # The imports create no garbage, but would trigger several full collections.
+    try:
+        from mesh_storage.cli import commands
+        from mesh_storage.errors import MeshStorageError
+    finally:
+        gc.enable()
 
     try:
         status, fields, text = commands.run(options)

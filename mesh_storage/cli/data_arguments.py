@@ -10,6 +10,7 @@ Parser = argparse.ArgumentParser
 AddCommand = Callable[[str, str], Parser]
 
 _STATUS_HELP = "status, such as STATUS_CONNECTED, or connected for short"
+_SELECTOR_HELP = "the nodes whose labels match, such as 'site in (ams,fra),role=gateway'"
 MESH_OPTIONS = {
     "description": "free-text description",
     "status": _STATUS_HELP,
@@ -43,10 +44,10 @@ def add_data_commands(add: AddCommand, parents: list[Parser], files: object) -> 
         )
 
     _meshes(group("meshes", "list, add, change and delete meshes"))
-    _nodes(group("nodes", "list, show, add, change and delete nodes, and find lost nodes"))
+    _nodes(group("nodes", "list, show, add, change, label and delete nodes, and find lost nodes"))
     _routes(group("routes", "list, add, change and delete the routes between nodes"))
     _config(group("config", "list, show, change and delete the runtime settings of the mesh"))
-    _queue(group("queue", "show the message backlog, dead letters and results, and redrive dead letters"))
+    _queue(group("queue", "send, show and cancel messages, and list and redrive dead letters"))
     _tasks(group("tasks", "list the periodic tasks, and delete their schedules"))
     _files(add, files)
 
@@ -100,15 +101,20 @@ def _nodes(add: AddCommand) -> None:
     listing = add("list", "list nodes with their last heartbeat; add --lost to find lost nodes")
     listing.add_argument("--mesh", metavar="NAME", help="list only the nodes of this mesh")
     listing.add_argument("--status", action="append", help=f"list only nodes with this {_STATUS_HELP}; may be repeated")
-    listing.add_argument("--search", metavar="TEXT", help="list only nodes whose name contains TEXT, ignoring case")
+    listing.add_argument(
+        "--search", metavar="TEXT", help="list only nodes whose name or address contains TEXT, ignoring case"
+    )
+    listing.add_argument("--selector", help=f"list only {_SELECTOR_HELP}")
     listing.add_argument("--lost", action="store_true", help="list only nodes that a service has marked as lost")
     _limit(listing)
     show, new = add("show", "show a node with its state, routes and backlog"), add("add", "add a node")
     change, delete = add("set", "change a node"), add("delete", "delete a node with its routes")
-    for command in (show, new, change, delete):
+    label = add("label", "set and remove labels of a node")
+    for command in (show, new, change, label, delete):
         command.add_argument("name", metavar="NAME", help=f"name{'' if command is new else ' or id'} of the node")
         text = "mesh to add the node to" if command is new else "mesh of the node, if its name is ambiguous"
         command.add_argument("--mesh", metavar="NAME", help=text)
+    label.add_argument("labels", nargs="+", metavar="LABEL", help="KEY=VALUE sets a label, and KEY- removes it")
     new.add_argument("address", nargs="?", metavar="ADDRESS", help="IP address or host name; same as --ip-address")
     _options(change, {"name": "new name"})
     change.add_argument("--move-to", metavar="MESH", help="move the node to this mesh")
@@ -159,12 +165,28 @@ def _queue(add: AddCommand) -> None:
     for command in (backlog, dead):
         command.add_argument("receiver", nargs="?", metavar="RECEIVER", help=f"{receiver} (default: all receivers)")
     results = add("results", "show the outcome of a message for each receiver")
-    results.add_argument("message_id", metavar="MESSAGE_ID", help="id of the message")
-    _limit(dead, results)
+    show = add("show", "show a message with its content and its outcome")
+    for command in (results, show):
+        command.add_argument("message_id", metavar="MESSAGE_ID", help="id of the message")
+    _limit(dead, results, show)
     redrive = add("redrive", "queue dead letters again, with their attempts reset")
-    which = redrive.add_mutually_exclusive_group(required=True)
+    which = redrive.add_mutually_exclusive_group()
     which.add_argument("receiver", nargs="?", metavar="RECEIVER", help=receiver)
     which.add_argument("--all", action="store_true", help="redrive the dead letters of all receivers")
+    redrive.add_argument("--message", metavar="MESSAGE_ID", help="redrive only this message")
+    redrive.set_defaults(usage_error=redrive.error)
+    cancel = add("cancel", "remove the unacknowledged deliveries of a message")
+    cancel.add_argument("receiver", nargs="?", metavar="RECEIVER", help=f"{receiver} (default: all its receivers)")
+    cancel.add_argument("--message", required=True, metavar="MESSAGE_ID", help="id of the message")
+    cancel.add_argument("--held", action="store_true", help="also cancel deliveries that a receiver has claimed")
+    cancel.add_argument("-y", "--yes", action="store_true", help=argparse.SUPPRESS)
+    send = add("send", "send a message to the ids of one or more nodes")
+    send.add_argument("text", metavar="TEXT", help="content of the message")
+    targets = send.add_mutually_exclusive_group(required=True)
+    targets.add_argument("--to", action="append", metavar="NODE", help="name or id of a node; may be repeated")
+    targets.add_argument("--selector", help=f"send to {_SELECTOR_HELP}")
+    send.add_argument("--mesh", metavar="NAME", help="consider only the nodes of this mesh")
+    send.add_argument("-y", "--yes", action="store_true", help="do not ask before sending to several nodes")
 
 
 def _tasks(add: AddCommand) -> None:

@@ -16,7 +16,7 @@ Call = Callable[..., tuple[int, Any, str]]
 
 
 @pytest.fixture
-def call(capsys: pytest.CaptureFixture[str]) -> Iterator[Call]:
+def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Call]:
     """Yield a function that runs a command and returns its exit code, stdout (parsed with `--json`) and stderr."""
 
     def run(*arguments: object) -> tuple[int, Any, str]:
@@ -29,6 +29,7 @@ def call(capsys: pytest.CaptureFixture[str]) -> Iterator[Call]:
         assert SECRET not in out + err
         return status, json.loads(out) if "--json" in arguments and status != Exit.USAGE else out, err
 
+    monkeypatch.delenv("COLUMNS", raising=False)
     before = signal.getsignal(signal.SIGTERM)
     yield run
     signal.signal(signal.SIGTERM, before)

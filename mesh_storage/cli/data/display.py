@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import io
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -12,12 +11,15 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from mesh_storage import Page
+from mesh_storage.cli.data.table_layout import find_width, lay_out
 from mesh_storage.cli.output import Answer, Exit, show
 from mesh_storage.topology.json_format import exact
 from mesh_storage.util.redaction import printable
 
 T = TypeVar("T")
 Item = dict[str, Any]
+Columns = Mapping[str, str | Callable[[Item], object]]
+"""Maps each header to a key of the items or to a function."""
 
 _DEFAULT_LIMIT = 1000
 _MAX_CELL_LENGTH = 255
@@ -32,6 +34,8 @@ def duration(seconds: float) -> str:
 
 def cell(value: object) -> str:
     """Return a value as one line of printable text."""
+    if isinstance(value, str) and len(value) <= _MAX_CELL_LENGTH and value.isprintable():
+        return value
     if isinstance(value, datetime):
         age = (datetime.now(UTC) - value).total_seconds()
         return f"{duration(max(0.0, age))} ago" if age > -1 else f"in {duration(-age)}"
@@ -64,23 +68,14 @@ def plain(value: Any) -> Any:
 
 
 def table(headers: Sequence[str] | None, rows: Iterable[Iterable[object]]) -> str:
-    """Return an aligned table. Its lines are never wrapped, so that they can be searched with grep."""
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    grid = Table(*(headers or ()), box=None, pad_edge=False, show_header=headers is not None)
-    for row in rows:
-        grid.add_row(*(Text(cell(value)) for value in row))
-    output = io.StringIO()
-    Console(file=output, width=100_000, height=25, color_system=None, force_terminal=False).print(grid)
-    return "\n".join(line.rstrip() for line in output.getvalue().splitlines())
+    """Return an aligned table that fits the terminal."""
+    return lay_out(headers, [[*map(cell, row)] for row in rows], find_width())
 
 
 def listing(
-    options: argparse.Namespace, noun: str, items: Iterable[Item], columns: Mapping[str, str | Callable[[Item], object]]
+    options: argparse.Namespace, noun: str, items: Iterable[Item], columns: Columns | Callable[[list[Item]], Columns]
 ) -> Answer:
-    """Return the answer of a command that lists items. `columns` maps each header to a key or to a function."""
+    """Return the answer of a command that lists items. The columns may depend on the listed items."""
     limit = options.limit or (None if options.json else _DEFAULT_LIMIT)
     remaining = iter(items)
     listed = [*islice(remaining, limit)]
@@ -91,8 +86,10 @@ def listing(
     return Exit.OK, {}, item_table(listed, columns) if listed else f"no {noun}"
 
 
-def item_table(items: list[Item], columns: Mapping[str, str | Callable[[Item], object]]) -> str:
+def item_table(items: list[Item], columns: Columns | Callable[[list[Item]], Columns]) -> str:
     """Return a table of items."""
+    if callable(columns):
+        columns = columns(items)
     rows = ([item[each] if isinstance(each, str) else each(item) for each in columns.values()] for item in items)
     return table([*columns], rows)
 

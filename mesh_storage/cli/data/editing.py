@@ -74,12 +74,12 @@ def attributes(kind: Kind, entity: object) -> dict[str, Any]:
     return {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], "created", "updated")}
 
 
-def confirm(options: argparse.Namespace, consequence: str) -> None:
+def confirm(options: argparse.Namespace, consequence: str, *, undone: str = "deleted") -> None:
     """Ask whether to go ahead with a deletion, unless `--yes` was given. Call this outside a transaction."""
     if options.yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():
-        raise MeshStorageError(f"{consequence}; nothing was deleted, so add --yes to confirm")
+        raise MeshStorageError(f"{consequence}; nothing was {undone}, so add --yes to confirm")
     show(f"{consequence[0].upper()}{consequence[1:]}. Continue? [y/N]", error=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise MeshStorageError("cancelled; nothing was deleted")
+        raise MeshStorageError(f"cancelled; nothing was {undone}")

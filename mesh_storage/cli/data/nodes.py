@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from typing import Any
 
+from sqlalchemy import or_
+
 from mesh_storage import InvalidInputError, MeshStorage, Node, NodeState
 from mesh_storage.cli.data import queue, routes
 from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, listing, table, warn
@@ -34,14 +36,19 @@ _COLUMNS: dict[str, str | Callable[[Item], object]] = {
 
 def _item(node: Node, mesh: str | None, state: NodeState | None) -> Item:
     last_seen, lost_at = (None, None) if state is None else (state.updated_at, state.lost_at)
-    return attributes("nodes", node) | {"mesh": mesh, "last_seen": last_seen, "lost": lost_at is not None}
+    extra = {"labels": node.mesh_labels, "mesh": mesh, "last_seen": last_seen, "lost": lost_at is not None}
+    return attributes("nodes", node) | extra
 
 
-def _items(storage: MeshStorage, **filters: Any) -> Iterator[Item]:
+def _format_labels(labels: dict[str, str]) -> list[str]:
+    return [f"{key}={value}" for key, value in sorted(labels.items())]
+
+
+def _items(storage: MeshStorage, *criteria: Any, **filters: Any) -> Iterator[Item]:
     meshes: dict[str | None, str] = {mesh.id: mesh.name for mesh in storage.meshes.stream()}
     after = None
     while True:
-        page = storage.nodes.page(**filters, order_by="name", after=after, limit=1000)
+        page = storage.nodes.page(*criteria, **filters, order_by="name", after=after, limit=1000)
         listed = Node.id.in_([node.id for node in page.items])
         states = {node.id: state for node, state in storage.nodes.with_state(listed, batch_size=1001)}
         yield from (_item(node, meshes.get(node.mesh_id), states.get(node.id)) for node in page.items)
@@ -54,7 +61,13 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         None if options.mesh is None else storage.run(lambda uow: mesh_named(uow, options.mesh).id, read_only=True)
     )
     status = None if options.status is None else [*map(as_status, options.status)]
-    items = _items(storage, mesh_id=mesh_id, status=status, name_contains=options.search)
+    criteria: list[Any] = []
+    if options.search:
+        searched = (Node.name, Node.ip_address)
+        criteria.append(
+            or_(*(column.collate("default").icontains(options.search, autoescape=True) for column in searched))
+        )
+    items = _items(storage, *criteria, mesh_id=mesh_id, status=status, selector=options.selector)
     if options.lost:
         return listing(options, "lost nodes", (item for item in items if item["lost"]), _COLUMNS)
     if as_status("lost") in (status or ()):
@@ -77,11 +90,12 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     fields = item | {"state": value, "routes": links, "backlog": total}
     if options.json:
         return Exit.OK, fields, ""
+    labels = [("label", label) for label in _format_labels(item.pop("labels"))]
     parts = (
-        table(None, item.items()),
+        table(None, [*item.items(), *labels]),
         f"State: {'none' if state is None else as_json(value, indent=2)}",
-        f"Routes:\n{item_table(links, routes.COLUMNS)}" if links else "Routes: none",
-        f"Backlog:\n{item_table(shown, queue.BACKLOG_COLUMNS)}",
+        f"Routes:\n{item_table(links, routes.choose_columns)}" if links else "Routes: none",
+        f"Backlog:\n{item_table([*queue.add_node_names(storage, shown)], queue.BACKLOG_COLUMNS)}",
     )
     return Exit.OK, fields, "\n\n".join(parts)
 
@@ -127,6 +141,25 @@ def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     return Exit.OK, attributes("nodes", node) | {"mesh": mesh and mesh.name}, f"changed node {node.name!r}"
 
 
+def _parse_label(argument: str) -> tuple[str, str | None]:
+    key, equals, value = argument.partition("=")
+    if equals:
+        return key, value
+    if not key.endswith("-"):
+        raise InvalidInputError(f"{argument!r} has no value; write KEY=VALUE to set a label, or KEY- to remove it")
+    return key[:-1], None
+
+
+def _label(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    changes = dict(map(_parse_label, options.labels))
+    with storage.begin() as uow:
+        named = node_named(uow, options.name, options.mesh)
+        node = uow.nodes.label(named.id, changes)
+    fields = attributes("nodes", node) | {"labels": node.mesh_labels, "mesh": named.mesh and named.mesh.name}
+    labels = ", ".join(map(cell, _format_labels(node.mesh_labels)))
+    return Exit.OK, fields, f"labels of node {node.name!r}: {labels or 'none'}"
+
+
 def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     with storage.begin(read_only=True) as uow:
         node = node_named(uow, options.name, options.mesh)
@@ -139,4 +172,4 @@ def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     return Exit.OK, {"deleted": node.name, "routes": count}, f"deleted {described}"
 
 
-ACTIONS = {"list": _list, "show": _show, "add": _add, "set": _set, "delete": _delete}
+ACTIONS = {"list": _list, "show": _show, "add": _add, "set": _set, "label": _label, "delete": _delete}

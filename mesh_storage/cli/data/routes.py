@@ -9,11 +9,11 @@ from typing import Any
 from sqlalchemy import ColumnElement, or_, select
 
 from mesh_storage import InvalidInputError, MeshStorage, Node, NotFoundError, Route, UnitOfWork
-from mesh_storage.cli.data.display import Item, cell, counted, listing, warn
+from mesh_storage.cli.data.display import Columns, Item, cell, counted, listing, warn
 from mesh_storage.cli.data.editing import apply, attributes, mesh_named, new_values, node_named
 from mesh_storage.cli.output import Answer, Exit
 
-COLUMNS: dict[str, str | Callable[[Item], object]] = {
+_COLUMNS: dict[str, str | Callable[[Item], object]] = {
     "SOURCE": "source",
     "TARGET": "target",
     "MESH": lambda item: " -> ".join(map(cell, dict.fromkeys([item["source_mesh"], item["target_mesh"]]))),
@@ -22,9 +22,14 @@ COLUMNS: dict[str, str | Callable[[Item], object]] = {
     "MBIT/S": "bandwidth_mbps",
     "COST": "cost",
     "STATUS": "status",
-    "ID": "id",
 }
 _ENDS = (Route.source, Route.target)
+
+
+def choose_columns(listed: list[Item]) -> Columns:
+    """Return a table's columns. The long ids are shown only if the names of the ends do not identify each route."""
+    pairs = {frozenset((item["source"], item["target"])) for item in listed}
+    return _COLUMNS if len(pairs) == len(listed) else _COLUMNS | {"ID": "id"}
 
 
 def touching(node: Node) -> ColumnElement[bool]:
@@ -56,7 +61,7 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         elif options.mesh is not None:
             members = select(Node.id).where(Node.mesh_id == mesh_named(uow, options.mesh).id)
             criteria.append(Route.source_node_id.in_(members))
-    return listing(options, "routes", items(storage, *criteria), COLUMNS)
+    return listing(options, "routes", items(storage, *criteria), choose_columns)
 
 
 def _add(options: argparse.Namespace, storage: MeshStorage) -> Answer:

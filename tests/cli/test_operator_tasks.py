@@ -1,0 +1,66 @@
+"""Label and find nodes, manage single messages, and read the tables in a narrow terminal."""
+
+import sys
+
+import pytest
+from rich.cells import cell_len
+
+from mesh_storage import Node
+from mesh_storage.cli import Exit
+from tests.cli import test_data_commands
+from tests.cli.test_data_commands import Terminal, listed
+from tests.support.helpers import message
+
+mesh_storage_url = test_data_commands.mesh_storage_url
+office = test_data_commands.office
+
+
+def test_nodes_are_labeled_and_found_by_selector_or_address(call):
+    assert call("nodes", "label", "a", "site=ams", "old=", "note=x=y-")[0] == Exit.OK
+    assert call("nodes", "label", "a", "old-", "--json")[1]["labels"] == {"site": "ams", "note": "x=y-"}
+    assert "site=ams" in call("nodes", "show", "a")[1]
+    assert "KEY=VALUE" in call("nodes", "label", "a", "site")[2]
+    filters = {"--selector site=ams": "a", "--selector !site": "bc", "--search 0.0.2": "b", "--search %": ""}
+    assert {option: "".join(listed(call, f"nodes list {option}")) for option in filters} == filters
+
+
+def test_send_addresses_node_ids_and_asks_before_sending_to_several(call, mesh_storage, monkeypatch):
+    monkeypatch.setattr(sys, "stdin", Terminal("n\n"))
+    for selector in ("!site", "site=nowhere", ""):
+        assert call("queue", "send", "x", "--selector", selector)[0] == Exit.FAILED
+    assert mesh_storage.messages.count() == 0
+    assert call("queue", "send", "all", "--selector", "!site", "--mesh", "office", "--yes", "--json")[1]["sent"] == 2
+    assert call("queue", "send", "é", "--to", "a")[0] == Exit.OK
+    deliveries = mesh_storage.messages.claim(mesh_storage.nodes.get_by_name("a").id, limit=9)
+    assert [delivery.message.content for delivery in deliveries] == [b"all", "é".encode()]
+
+
+def test_one_message_is_shown_redriven_and_cancelled(call, mesh_storage):
+    messages = mesh_storage.messages
+    ids = [mesh_storage.nodes.get_by_name(name).id for name in "ab"]
+    for number in (1, 2):
+        messages.send(message(number, content=b"reboot\x1b\xff"), receivers=ids)
+    messages.bury(messages.claim(ids, limit=4), "failed")
+    assert "reboot\\x1b\\xff" in call("queue", "show", "m-1")[1]
+    assert call("queue", "show", "m-1", "--json")[1]["content_base64"] == "cmVib290G/8="
+    assert sorted(line.split()[0] for line in call("queue", "dead")[1].splitlines()[1:]) == [*"aabb"]
+    assert call("queue", "redrive", "a", "--message", "m-1", "--json")[1] == {"redriven": 1}
+    assert call("queue", "redrive", "--message", "m-1", "--json")[1] == {"redriven": 1}
+    messages.claim(ids[0])
+    assert "--held" in call("queue", "cancel", "--message", "m-1")[2]
+    assert call("queue", "cancel", "--message", "m-1", "--held", "--json")[1] == {"cancelled": 1}
+    assert [delivery.message.id for delivery in messages.deliveries()] == ["m-2", "m-2"]
+
+
+@pytest.mark.parametrize("command", ["nodes list", "routes list", "queue dead", "queue show m-1", "nodes show a"])
+def test_table_fits_80_columns_and_loses_no_value(call, mesh_storage, monkeypatch, command):
+    node = mesh_storage.nodes.add(Node(name="東京-gateway.example.net", ip_address="2001:db8:85a3::8a2e:370:7334"))
+    for _ in range(2):
+        call("routes", "add", "a", node.name)
+    mesh_storage.messages.send(message(1, node.id))
+    mesh_storage.messages.bury(mesh_storage.messages.claim(node.id), "the device did not respond " * 5)
+    wide = call(*command.split())[1]
+    monkeypatch.setenv("COLUMNS", "80")
+    narrow = call(*command.split())[1]
+    assert max(map(cell_len, narrow.splitlines())) <= 80 < max(map(cell_len, wide.splitlines()))
+    assert [word for word in wide.lower().split() if not word.isdigit() and word not in narrow.lower()] == []
