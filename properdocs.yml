@@ -33,6 +33,7 @@ nav:
   - Operate:
       - Operations: operations.md
       - Administering a mesh: administration.md
+      - Importing and exporting: importing.md
       - Settings: settings.md
       - Schema and migrations: schema.md
       - Table design: tables.md

@@ -6,6 +6,8 @@ import argparse
 from collections.abc import Callable
 from typing import Any
 
+from mesh_storage.cli.file_arguments import add_file_commands
+
 Parser = argparse.ArgumentParser
 AddCommand = Callable[[str, str], Parser]
 
@@ -48,7 +50,7 @@ def add_data_commands(add: AddCommand, parents: list[Parser], files: object) -> 
     _config(group("config", "list, show, change and delete the runtime settings of the mesh"))
     _queue(group("queue", "show the message backlog, dead letters and results, and redrive dead letters"))
     _tasks(group("tasks", "list the periodic tasks, and delete their schedules"))
-    _files(add, files)
+    add_file_commands(add, files)
 
 
 def _options(command: Parser, options: dict[str, str]) -> None:
@@ -172,30 +174,3 @@ def _tasks(add: AddCommand) -> None:
     delete = add("delete", "delete the schedule of a task; a task that is still in use starts again as a new one")
     delete.add_argument("name", metavar="NAME", help="name of the task")
     delete.add_argument("-y", "--yes", action="store_true", help=argparse.SUPPRESS)
-
-
-def _files(add: AddCommand, files: object) -> None:
-    load = add("import", "add and update meshes, nodes and routes from a CSV, JSON or GraphML file")
-    load.epilog = (
-        "A CSV file has a header, and contains either nodes (name, ip_address, port, status, mesh, ...) or routes "
-        "(source, target, latency_ms, ...). Import the nodes first. An import is one transaction and never deletes. "
-        "The size limit is 256 MiB."
-    )
-    save = add("export", "write meshes, nodes and routes as CSV, JSON or GraphML")
-    paths = (
-        load.add_argument("file", metavar="FILE", help="file that ends in .csv, .json or .graphml"),
-        save.add_argument("file", nargs="?", metavar="FILE", help="file to write (default: stdout)"),
-    )
-    for path in paths if files is not None else ():
-        vars(path)["complete"] = files
-    load.add_argument(
-        "--mesh",
-        metavar="NAME",
-        help="import into this mesh, and create it if necessary; nodes outside it are not moved",
-    )
-    load.add_argument("--dry-run", action="store_true", help="check the file and count the changes, but store nothing")
-    save.add_argument("--mesh", metavar="NAME", help="export only this mesh")
-    save.add_argument(
-        "--format", choices=("csv", "json", "graphml"), help="format (default: by the suffix of FILE; csv for stdout)"
-    )
-    save.add_argument("--routes", action="store_true", help="write routes instead of nodes to a CSV file")
