@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import psycopg
 import pytest
@@ -23,9 +23,8 @@ class DistributedDatabases:
     A copy is a complete Citus database, because Citus' metadata does not contain the database's name.
     """
 
-    def __init__(self, template: Cluster, admins: list[psycopg.Connection]) -> None:
+    def __init__(self, template: Cluster) -> None:
         self._template = template
-        self._admins = admins
         self._execute(f"ALTER DATABASE {template.name} ALLOW_CONNECTIONS false")
         self._end_sessions(template.name, timeout=30)
 
@@ -46,31 +45,28 @@ class DistributedDatabases:
 
     def _end_sessions(self, database: str, *, timeout: float) -> None:
         deadline = time.monotonic() + timeout
-        for admin in self._admins:
+        for admin in self._connect_to_each():
             while admin.execute(_END_SESSIONS, [database]).rowcount and time.monotonic() < deadline:
                 time.sleep(0.002)
 
     def _execute(self, statement: str) -> None:
-        for admin in self._admins:
+        for admin in self._connect_to_each():
             admin.execute(statement)
+
+    def _connect_to_each(self) -> Iterator[psycopg.Connection]:
+        """Yield a new connection to each server, because a test may have restarted a worker."""
+        options = "-c citus.enable_ddl_propagation=off"
+        for host, port in self._template.servers:
+            with psycopg.connect(
+                self._template.admin_url, host=host, port=port, autocommit=True, options=options
+            ) as admin:
+                yield admin
 
 
 @pytest.fixture(scope="session")
 def mesh_storage_databases(new_cluster) -> Iterator[DistributedDatabases]:
-    with new_cluster() as template, ExitStack() as stack:
+    with new_cluster() as template:
         schema.upgrade(template.url())
         schema.distribute(template.url())
         sql(template.url(), "CALL citus_cleanup_orphaned_resources()")
-        admins = [
-            stack.enter_context(
-                psycopg.connect(
-                    template.admin_url,
-                    host=host,
-                    port=port,
-                    autocommit=True,
-                    options="-c citus.enable_ddl_propagation=off",
-                )
-            )
-            for host, port in template.servers
-        ]
-        yield DistributedDatabases(template, admins)
+        yield DistributedDatabases(template)
