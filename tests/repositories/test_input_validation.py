@@ -14,6 +14,7 @@ from sqlalchemy import CheckConstraint, text
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, UnitOfWork
 from mesh_storage.models.base import Base
+from mesh_storage.models.inspection import public_name
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
 from tests.support import sync_api
 
@@ -33,6 +34,7 @@ WRONG: dict[str, list[Any]] = {
     "Node.name": ["", None],
     "Node.ip_address": ["", None],
     "Node.port": [0, -1, 65_536, 2**31, 2**70, "80", True, 80.0],
+    "Node.labels": [[], {"a": 1}, {"a b": ""}, {str(number): "" for number in range(65)}],
     "Node.region_id": [""],
     "Node.status": STATUS,
     "Node.created": ["2024-01-01", 0, datetime(2024, 1, 1), EARLY, LATE],  # noqa: DTZ001 - naive on purpose
@@ -118,7 +120,8 @@ def test_validation_cases_cover_every_check_constraint() -> None:
         for constraint in table.constraints:
             if isinstance(constraint, CheckConstraint) and mapper.class_.__module__.startswith("mesh_storage."):
                 column = str(constraint.name).removeprefix(f"{table.name}_").removesuffix("_check")
-                found.add(f"{mapper.class_.__name__}.{mapper.get_property_by_column(table.c[column]).key}")
+                name = public_name(mapper.get_property_by_column(table.c[column]).key)
+                found.add(f"{mapper.class_.__name__}.{name}")
     assert found <= WRONG.keys()
 
 

@@ -176,7 +176,10 @@ _VALUES: dict[str, Any] = {
 }
 
 TABLES = tuple(name for name, since in table_names.SINCE.items() if since == "0001")
-_LATER = "'mesh_public_key', 'mesh_join_key_hash', 'version', 'expires_at', 'queued', 'lost_at', 'set_aside_at', 'data'"
+_LATER = (
+    "'mesh_public_key', 'mesh_join_key_hash', 'version', 'expires_at', 'queued', 'lost_at', 'set_aside_at', 'data', "
+    "'mesh_labels'"
+)
 OTHER_TABLES = ("regions", "billing", "inventory")
 
 
