@@ -13,6 +13,7 @@ nav:
       - Guide: guide.md
       - Node labels: labels.md
       - Application models: application-models.md
+      - Recipes: recipes.md
       - Row-level security and tenants: tenants.md
       - Engine and pool listeners: listeners.md
       - Semantics: semantics.md
