@@ -145,7 +145,7 @@ def fill(url: str) -> None:
         uow.node_states.put(node.id, {"status": "active"})
 
 
-NEW_COLUMNS = "mesh_id, version, expires_at, queued, lost_at, data"
+NEW_COLUMNS = "mesh_id, version, expires_at, queued, lost_at, data, mesh_labels"
 
 
 def contents(url: str) -> dict[str, list[tuple[object, ...]]]:
