@@ -363,7 +363,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
             f"of work. PostgreSQL reports {error.diag.message_primary!r} (SQLSTATE {sqlstate})",
             sqlstate=sqlstate,
         )
-    if sqlstate == INTERNAL_ERROR and error.diag.source_function in _WORKER_FAILED:
+    source = error.diag.source_function
+    if source == "ReportConnectionError" or (sqlstate == INTERNAL_ERROR and source in _WORKER_FAILED):
         return UnavailableError(
             "a worker of the distributed database failed, or the connection to it was lost. PostgreSQL reports "
             f"{error.diag.message_primary!r} (SQLSTATE {sqlstate})",

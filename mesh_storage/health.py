@@ -139,8 +139,8 @@ class Health:
     def advice(self) -> tuple[str, ...]:
         """Messages that tell an operator which problems were found and how to fix them.
 
-        The messages cover a full disk, transaction ID wraparound, missing or disabled database objects, and changed
-        collations. These problems may not have caused a failure yet, so `ok` can be True even if there is advice.
+        The messages cover a full disk, transaction ID wraparound, missing or disabled database objects, failed Citus
+        workers and changed collations. Some of these cause no failure yet, so `ok` can be True even if there is advice.
         """
         advice: list[str] = []
         if self.error is not None and self.error.sqlstate == DISK_FULL:
@@ -152,6 +152,10 @@ class Health:
             advice.append(
                 f"missing or disabled: {', '.join(self.broken)}; as a result, versions may decrease, deliveries may "
                 "stall and changes may go unreported. Run, as the owner of the tables: mesh-storage repair"
+            )
+        if self.silent_workers:
+            advice.append(
+                f"Citus workers are not responding: {', '.join(self.silent_workers)}; restart or replace them"
             )
         if self.changed_collations:
             refresh = (f"ALTER {each} REFRESH" for each in self.changed_collations)

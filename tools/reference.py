@@ -62,7 +62,7 @@ def attributes(model: type[Base]) -> str:
         column_text = f"`{column.name}` {type_of(column)}"
         # Document the version's type as `int`. The version is None only until the object is first written.
         kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
-        limit = f"at most {MAX_LABELS}; see [labels](labels.md)" if is_labels(column) else limits(column)
+        limit = f"`len(labels) <= {MAX_LABELS}`; see [labels](labels.md)" if is_labels(column) else limits(column)
         cells = [f"`{public_name(name)}`", kind, column_text, default(column), limit, descriptions[name]]
         lines.append(f"| {' | '.join(cells)} |")
     relationships = model.__mapper__.relationships.items()

@@ -399,4 +399,5 @@ def test_health_lists_unreachable_citus_workers(storage: MeshStorage, mesh_stora
     )
     health = storage.health()
     assert health.silent_workers == ("w-1:5432", "w-2:5432")
+    assert any("w-1:5432, w-2:5432" in advice for advice in health.advice)
     assert (health.ok, health.connected, health.revision) == (False, True, schema.head())
