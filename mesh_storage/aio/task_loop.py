@@ -132,11 +132,11 @@ class AsyncTaskLoop:
             now = await _read_clock(context.transaction)
         if entry is None:
             return TaskSchedule(self._interval, due=now, next_run=now), 0, now
-        return TaskSchedule.decode(self._name, entry.value), entry.version, now
+        return TaskSchedule.decode(self._name, entry.value), entry.version or 0, now
 
     async def _write_schedule(self, schedule: TaskSchedule, version: int) -> int:
         async with AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING) as uow:
-            return (await uow.state.put(self._key, schedule.encode(), if_version=version)).version
+            return (await uow.state.put(self._key, schedule.encode(), if_version=version)).version or 0
 
     async def _end_predecessors(self) -> None:
         try:

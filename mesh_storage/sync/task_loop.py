@@ -134,11 +134,11 @@ class TaskLoop:
             now = _read_clock(context.transaction)
         if entry is None:
             return TaskSchedule(self._interval, due=now, next_run=now), 0, now
-        return TaskSchedule.decode(self._name, entry.value), entry.version, now
+        return TaskSchedule.decode(self._name, entry.value), entry.version or 0, now
 
     def _write_schedule(self, schedule: TaskSchedule, version: int) -> int:
         with UnitOfWorkContext(self._storage, self._pool, _WRITING) as uow:
-            return (uow.state.put(self._key, schedule.encode(), if_version=version)).version
+            return (uow.state.put(self._key, schedule.encode(), if_version=version)).version or 0
 
     def _end_predecessors(self) -> None:
         try:
