@@ -8,13 +8,14 @@ Each statement first runs with a label that half of the nodes have, which tempts
 from __future__ import annotations
 
 import argparse
+import timeit
 from collections.abc import Callable
 from functools import partial
 
 from sqlalchemy import text
 
 from benchmarks import markdown
-from benchmarks.nodes import PART, SIZES, milliseconds
+from benchmarks.nodes import PART, ROUNDS, SIZES
 from mesh_storage import MeshStorage
 
 CALLS: dict[str, Callable[[MeshStorage, str], object]] = {
@@ -42,6 +43,11 @@ def fill(storage: MeshStorage, size: int) -> None:
         uow.session.execute(text("ANALYZE nodes"))
 
 
+def time_best(work: Callable[[], object]) -> float:
+    """Return the milliseconds of the fastest of `ROUNDS` calls."""
+    return 1000 * min(timeit.repeat(work, number=1, repeat=ROUNDS))
+
+
 def measure(size: int) -> list[str]:
     """Return the milliseconds of each call, for the median and the slowest of 50 sites."""
     cells: list[str] = []
@@ -49,9 +55,9 @@ def measure(size: int) -> list[str]:
         fill(storage, size)
         for name, call in CALLS.items():
             if name != "list":  # Listing half of a million nodes repeatedly would take too long.
-                milliseconds(partial(call, storage, "role=r0"))
+                time_best(partial(call, storage, "role=r0"))
             sites = range(min(50, size // 100))
-            times = sorted(milliseconds(partial(call, storage, f"site=s{site}")) for site in sites)
+            times = sorted(time_best(partial(call, storage, f"site=s{site}")) for site in sites)
             cells.append(f"{times[len(times) // 2]:.1f} / {times[-1]:.1f}")
     return cells
 

@@ -25,7 +25,6 @@ from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarEl
 
 from mesh_storage.models import Base, column_types, infrastructure, runtime
 from mesh_storage.models.inspection import attribute_names, is_labels, public_name, table_of
-from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.postgres.types.value_size import MAX_DEPTH
 from mesh_storage.tables import validation
 
@@ -62,8 +61,7 @@ def attributes(model: type[Base]) -> str:
         column_text = f"`{column.name}` {type_of(column)}"
         # Document the version's type as `int`. The version is None only until the object is first written.
         kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
-        limit = f"at most {MAX_LABELS}; see [labels](labels.md)" if is_labels(column) else limits(column)
-        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limit, descriptions[name]]
+        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limits(column), descriptions[name]]
         lines.append(f"| {' | '.join(cells)} |")
     relationships = model.__mapper__.relationships.items()
     if relationships:
@@ -131,6 +129,8 @@ def limits(column: Column[Any]) -> str:
         found.append("not empty")
     if isinstance(column.type, LargeBinary):
         found.append(f"at most {validation._CONTENT_BYTES >> 20} MiB")
+    elif is_labels(column):
+        found.append("see [labels](labels.md) for keys and values")
     elif isinstance(column.type, JSONB):
         found.append(f"at most 256 MiB, nested at most {MAX_DEPTH} levels deep")
     elif isinstance(column.type, Numeric):

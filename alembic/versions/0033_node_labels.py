@@ -11,7 +11,7 @@ revision = "0033"
 down_revision = "0032"
 oldest_release = "0028"
 
-EXCEPTIONS = {"ban-drop-constraint": "the same statement recreates the constraint"}
+EXCEPTIONS = {"ban-drop-constraint": "the same transaction recreates the constraint"}
 LOST_BY_DOWNGRADE = {"label sets of nodes": "SELECT count(*) FROM nodes WHERE mesh_labels <> '{}'"}
 DOWNGRADE_EXCEPTIONS = {"ban-drop-column": "nodes have no labels in the previous revision"}
 
@@ -20,10 +20,11 @@ def upgrade() -> None:
     """Add the column and its constraint. A constant default does not rewrite the table."""
     ops.lock("nodes")
     op.execute("ALTER TABLE nodes ADD COLUMN IF NOT EXISTS mesh_labels jsonb NOT NULL DEFAULT '{}'")
+    # Citus rejects ADD CONSTRAINT in a statement that has other subcommands.
+    op.execute("ALTER TABLE nodes DROP CONSTRAINT IF EXISTS nodes_mesh_labels_check")
     op.execute(
         """
-        ALTER TABLE nodes DROP CONSTRAINT IF EXISTS nodes_mesh_labels_check,
-        ADD CONSTRAINT nodes_mesh_labels_check CHECK (
+        ALTER TABLE nodes ADD CONSTRAINT nodes_mesh_labels_check CHECK (
             mesh_labels = '{}' OR jsonb_typeof(mesh_labels) = 'object'
             AND NOT mesh_labels @? 'strict $.* ? (@.type() != "string")'
             AND jsonb_array_length(jsonb_path_query_array(mesh_labels, '$.*')) <= 64

@@ -25,10 +25,11 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     on_set = tuple(each.set.for_modify(each).listeners for each in dispatchers)
     on_init = manager.dispatch.init.listeners
     builtin_listener_count = len(on_init)
+    class_attributes: Mapping[str, object] = vars(model)
 
     def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
         if type(self) is model:
-            if "labels" in values and isinstance(vars(model).get("labels"), LabelsAttribute):
+            if "labels" in values and isinstance(class_attributes.get("labels"), LabelsAttribute):
                 values[LABELS] = values.pop("labels")
             if not are_columns(values):
                 _check_names(model, values)

@@ -306,10 +306,9 @@ class Objects(Generic[M]):
         return named
 
     def _name(self, attribute: Any) -> str:
-        if isinstance(attribute, str) and attribute == "labels" and has_library_labels(self._model.model):
-            return LABELS
         is_own = issubclass(self._model.model, getattr(attribute, "class_", type))
-        return str(attribute.key if is_own else attribute)
+        name = str(attribute.key if is_own else attribute)
+        return LABELS if name == "labels" and has_library_labels(self._model.model) else name
 
     @staticmethod
     def _state(entity: Any) -> InstanceState[Any]:

@@ -70,6 +70,10 @@ def test_previous_release_keeps_running_when_the_database_that_it_distributed_is
             assert release.run(service_url, "-m", "mesh_storage", "health")[0] == 0
             with MeshStorage.open(service_url) as storage:
                 check_shared_names(storage)
+                node = storage.nodes.label(storage.nodes.first().id, {"site": "ams"})
+                assert [found.id for found in storage.nodes.stream(selector="site in (ams,fra)")] == [node.id]
+                assert [found.id for found, _ in storage.nodes.with_state(selector="site=ams")] == [node.id]
+                storage.nodes.label(node.id, {"site": None})
                 for name in names:
                     assert [delivery.message.id for delivery in storage.messages.claim(name)] == ["upgraded"]
             schema.downgrade(HEAD, owner_url)
