@@ -7,7 +7,7 @@ storing 1,000 new messages uses 3.5 times as much CPU.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from sqlalchemy import inspect
 
@@ -25,7 +25,7 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     on_set = tuple(each.set.for_modify(each).listeners for each in dispatchers)
     on_init = manager.dispatch.init.listeners
     builtin_listener_count = len(on_init)
-    class_attributes: Mapping[str, object] = vars(model)
+    class_attributes = cast("Mapping[str, object]", vars(model))
 
     def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
         if type(self) is model:
