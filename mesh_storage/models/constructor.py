@@ -7,7 +7,7 @@ storing 1,000 new messages uses 3.5 times as much CPU.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from sqlalchemy import inspect
 
@@ -25,10 +25,11 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     on_set = tuple(each.set.for_modify(each).listeners for each in dispatchers)
     on_init = manager.dispatch.init.listeners
     builtin_listener_count = len(on_init)
+    class_attributes = cast("Mapping[str, object]", vars(model))
 
     def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
         if type(self) is model:
-            if "labels" in values and isinstance(vars(model).get("labels"), LabelsAttribute):
+            if "labels" in values and isinstance(class_attributes.get("labels"), LabelsAttribute):
                 values[LABELS] = values.pop("labels")
             if not are_columns(values):
                 _check_names(model, values)
