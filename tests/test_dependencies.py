@@ -23,8 +23,6 @@ USED = {
     "alembic.runtime.environment:EnvironmentContext.__enter__": "alembic_hooks.py: one migration thread at a time",
     "alembic.runtime.migration:MigrationContext.configure": "ops.py: `opts` marks a caller's transaction",
     "dotenv.parser:parse_stream": "env_file.py: line numbers in .env files",
-    "networkx:GraphMLReader.add_edge": "graphml_format.py: keeps parallel edges that have the same id",
-    "networkx:GraphMLReader.find_graphml_keys": "graphml_format.py: ignores empty default values",
     "psycopg:AsyncConnection._start_query": "deadline_connection.py: sessions begin transactions like repositories",
     "psycopg:AsyncConnection.wait": "deadline_connection.py: a timeout for each wait on the server",
     "psycopg:Connection._start_query": "deadline_connection.py: sessions begin transactions like repositories",

@@ -1,9 +1,9 @@
-"""Import and export meshes, nodes and routes as CSV, JSON or GraphML. See docs/administration.md for the formats."""
+"""Import and export meshes, nodes and routes as CSV, JSON or GraphML. See docs/importing.md for the formats."""
 
 from mesh_storage.topology.exporting import Exported, export_file, export_text
 from mesh_storage.topology.files import read_file
 from mesh_storage.topology.importing import Counts, Imported, import_file, import_topology
-from mesh_storage.topology.records import InvalidFileError, Problem, Record, Topology
+from mesh_storage.topology.records import InvalidFileError, Problem, Record, RowChange, Topology
 
 __all__ = [
     "Counts",
@@ -12,6 +12,7 @@ __all__ = [
     "InvalidFileError",
     "Problem",
     "Record",
+    "RowChange",
     "Topology",
     "export_file",
     "export_text",

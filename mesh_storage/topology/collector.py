@@ -1,72 +1,171 @@
-"""Validate the rows of a file, and collect all problems instead of stopping at the first."""
+"""Combine the tables of all files into one topology, and collect all problems instead of stopping at the first."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections import defaultdict
+from dataclasses import replace
+from typing import Any, NamedTuple
 
-from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology.columns import Column, column_of, quoted, unknown_column
-from mesh_storage.topology.records import Kind, Problem, Record, Topology
+from mesh_storage.topology.column_mapping import ColumnMapping
+from mesh_storage.topology.columns import count_rows, list_examples, quoted
+from mesh_storage.topology.limits import check_row_count
+from mesh_storage.topology.records import ENDS, Kind, Problem, Record, Topology, list_locations, unreadable
+from mesh_storage.topology.repeated_names import add_suffixes
+from mesh_storage.topology.row_conversion import RowConverter
+from mesh_storage.topology.tables import Options, Table
 
-DEFAULT = object()
-"""Stands for an empty cell."""
-_MAX_UNKNOWN_COLUMNS = 100
-"""The maximum number of warnings about unknown columns. Finding the nearest known column is slow."""
+NodesById = dict[str, Record | None]
+"""None marks an id that several nodes have."""
+
+
+class _Links(NamedTuple):
+    source: str
+    table: Table
+    records: list[Record]
 
 
 class Collector:
-    """Builds a `Topology` from the rows that a reader finds."""
+    """Builds a `Topology` from the tables that the readers find."""
 
-    def __init__(self, source: str) -> None:
-        self.topology = Topology(source)
+    def __init__(self, topology: Topology, options: Options | None = None) -> None:
+        self.topology = topology
         self.problems: list[Problem] = []
         self.rejected_nodes: set[str] = set()
         """The names of the invalid nodes, whose routes need no further error."""
-        self.decimal_mark = "."
-        self._columns: dict[tuple[Kind, str], Column | None] = {}
-        self._unknown_count = 0
+        self._options = options or Options()
+        self._mappings: list[ColumnMapping] = []
+        self._headers: dict[str, None] = {}
+        self._ids = defaultdict[str, NodesById](dict)
+        self._links: list[_Links] = []
+        self._adjustments = defaultdict[tuple[Kind, str], list[str]](list)
+        self._row_count = 0
 
-    def column(self, kind: Kind, header: str) -> Column | None:
-        """Return the column that a header names. Warn about an unknown header, once."""
-        if (kind, header) not in self._columns:
-            self._columns[kind, header] = column = column_of(kind, header)
-            if column is None and self._unknown_count < _MAX_UNKNOWN_COLUMNS:
-                self._unknown_count += 1
-                self.topology.warnings.append(unknown_column(kind, header))
-        return self._columns[kind, header]
-
-    def add_mapping(self, kind: Kind, location: str, row: Mapping[str, Any]) -> None:
-        """Add a row that has its own column names, as in JSON."""
-        self.add(kind, location, ((column, row[name]) for name in row if (column := self.column(kind, name))))
-
-    def add(
-        self, kind: Kind, location: str, cells: Iterable[tuple[Column, Any]], extra: dict[str, Any] | None = None
-    ) -> None:
-        """Validate a row, and record either the row or its problems."""
-        values: dict[str, Any] = {}
-        problems: dict[str, str] = {}
-        for column, cell in cells:
-            try:
-                if cell is not DEFAULT:
-                    values[column.name] = column.convert(cell, self.decimal_mark)
-                elif column.is_required:
-                    problems[column.name] = "a value is required"
-                else:
-                    values[column.name] = column.default
-            except InvalidInputError as error:
-                problems[column.name] = str(error)
-        for name in ("source", "target") if kind == "routes" else ("name",):
-            if name not in values:
-                problems.setdefault(name, "a value is required")
-        if problems:
-            if kind == "nodes" and "name" in values:
-                self.rejected_nodes.add(values["name"])
-            self.problems += [Problem(location, name, message) for name, message in problems.items()]
-        elif kind == "routes" and _is_loop(values):
-            self.topology.warnings.append(f"{location}: skipped the route from {quoted(values['source'])} to itself")
+    def add_table(self, source: str, table: Table) -> None:
+        """Validate the rows of a table, and record either each row or its problems."""
+        mapping = ColumnMapping(source, table, self._options)
+        self._mappings.append(mapping)
+        self._headers |= dict.fromkeys(table.samples)
+        self.topology.warnings += mapping.list_warnings()
+        if description := mapping.describe():
+            self.topology.mappings.append(description)
+        records = self._convert_rows(source, table, mapping)
+        if table.kind == "routes":
+            self._links.append(_Links(source, table, records))
+        elif table.kind == "nodes":
+            self._add_nodes(records)
+            self.topology.address_defaults_to_name |= (
+                table.is_graphml and mapping.completes_nodes and source == self.topology.source
+            )
         else:
-            getattr(self.topology, kind).append(Record(location, values, extra))
+            self.topology.meshes += records
+
+    def _convert_rows(self, source: str, table: Table, mapping: ColumnMapping) -> list[Record]:
+        converter = RowConverter(table, mapping)
+        place = "" if source == self.topology.source else f" of {source}"
+        records: list[Record] = []
+        for row in table.rows:
+            self._row_count += 1
+            check_row_count(source, self._row_count)
+            if isinstance(row, Problem):
+                self.problems.append(replace(row, location=row.location + place))
+                continue
+            record, problems = converter.convert(row)
+            record.location += place
+            if table.kind == "nodes" and (node_id := converter.read_id(row)) is not None:
+                _register(self._ids[source], node_id, record)
+                record.id = None if table.is_graphml else node_id
+            if not problems:
+                records.append(record)
+            elif warning := converter.explain_skipping(row):
+                self._adjustments[table.kind, warning].append(record.location)
+            else:
+                self.problems += [Problem(record.location, name, message) for name, message in problems.items()]
+                if table.kind == "nodes" and "name" in record.values:
+                    self.rejected_nodes.add(record.values["name"])
+        for warning, locations in converter.adjustments.items():
+            self._adjustments[table.kind, warning] += [location + place for location in locations]
+        return records
+
+    def _add_nodes(self, records: list[Record]) -> None:
+        """Add a table's nodes. A node that an earlier table lists without a different address is the same node."""
+        earlier = {(node.values.get("mesh"), node.values["name"]): node for node in reversed(self.topology.nodes)}
+        for record in records:
+            first = earlier.pop((record.values.get("mesh"), record.values["name"]), None)
+            addresses = {node.values.get("ip_address") for node in (first, record) if node} - {None}
+            if first and (record.is_lenient or first.is_lenient) and len(addresses) <= 1:
+                first.values |= record.values
+                first.labels = (first.labels or {}) | (record.labels or {})
+                record.values = first.values
+                self._adjustments["nodes", "merged {rows} that an earlier file or sheet lists"].append(record.location)
+            else:
+                self.topology.nodes.append(record)
+
+    def finish(self) -> None:
+        """Make the names unique and resolve the ends of the links, after all tables have been added."""
+        self._check_options_were_used()
+        if renamed := add_suffixes(self.topology.nodes):
+            self.topology.warnings.append(
+                f"added a suffix to {count_rows(len(renamed), 'nodes')} whose name was taken: {list_examples(renamed)}"
+            )
+        all_ids: NodesById = {}
+        for ids in self._ids.values():
+            for node_id, node in ids.items():
+                _register(all_ids, node_id, node)
+        for links in self._links:
+            self._add_links(links, self._ids.get(links.source, all_ids))
+        for (kind, warning), locations in self._adjustments.items():
+            text = warning.format(rows=count_rows(len(locations), kind))
+            self.topology.warnings.append(f"{text} ({list_locations(locations)})")
+        self._ids.clear()
+
+    def _check_options_were_used(self) -> None:
+        for flag, wanted, used in (
+            ("--column", self._options.columns, {name for mapping in self._mappings for name in mapping.chosen}),
+            ("--label", self._options.labels, {key for mapping in self._mappings for key in mapping.labels}),
+        ):
+            for name, header in wanted.items():
+                if header and name not in used:
+                    headers = list_examples([*self._headers], 40)
+                    cause = f"there is no column {quoted(header)} for {flag} {name}; the headers are {headers}"
+                    raise unreadable(self.topology.source, cause)
+
+    def _add_links(self, links: _Links, ids: NodesById) -> None:
+        names: set[str] = set() if links.table.is_graphml else {node.values["name"] for node in self.topology.nodes}
+        ends = {record.values[end] for record in links.records for end in ENDS}
+        if len(ends & names) > len(ends & ids.keys()):  # The links use names, so an equal id is a coincidence.
+            ids = {node_id: node for node_id, node in ids.items() if node_id not in names}
+        for record in links.records:
+            unknown = [end for end in ENDS if record.values[end] not in ids and record.values[end] not in names]
+            if unknown and links.table.is_graph and record.is_lenient:
+                self._adjustments["routes", "skipped {rows} to undeclared nodes"].append(record.location)
+            elif unknown and links.table.is_graph:
+                message = f"there is no node {quoted(record.values[unknown[0]])}; declare it, or pass --lenient"
+                self.problems.append(Problem(record.location, unknown[0], message))
+            elif all(self._resolve_end(record, end, ids) for end in ENDS):
+                if _is_loop(record.values):
+                    self._adjustments["routes", "skipped {rows} from a node to itself"].append(record.location)
+                else:
+                    self.topology.routes.append(record)
+
+    def _resolve_end(self, route: Record, end: str, ids: NodesById) -> bool:
+        """Replace an id with the node's name. Return whether the end is valid."""
+        if route.values[end] not in ids:
+            return True
+        node = ids[route.values[end]]
+        if node is None:
+            message = f"several nodes have the id {quoted(route.values[end])}; choose the ids with --column id=HEADER"
+            self.problems.append(Problem(route.location, end, message))
+            return False
+        if "mesh" in node.values:
+            route.values["source_mesh" if end == "source" else "target_mesh"] = node.values["mesh"]
+        route.values[end] = node.values.get("name")
+        return "name" in node.values
+
+
+def _register(ids: NodesById, node_id: str, node: Record | None) -> None:
+    first = ids.setdefault(node_id, node)
+    if first is None or node is None or first.values.get("name") != node.values.get("name"):
+        ids[node_id] = None
 
 
 def _is_loop(route: dict[str, Any]) -> bool:

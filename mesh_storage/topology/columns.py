@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
+import sys
 from collections.abc import Callable
 from decimal import Decimal
-from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -13,8 +14,10 @@ import sqlalchemy as sa
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.tables import validation
+from mesh_storage.tables.labels import check_labels
 from mesh_storage.topology.records import Kind
 
+SINGULAR = {"meshes": "mesh", "nodes": "node", "routes": "route"}
 _FLAGS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1", "1.0", "wahr", "vrai", "verdadero"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0", "0.0", "falsch", "faux", "falso"), False),
@@ -24,8 +27,6 @@ _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([.,' \xa0\u202f])\d{3}(?:\1\d{3})*(?:(
 _AMBIGUOUS = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}", re.ASCII)
 """Matches a number such as 1,250, in which the mark can separate either thousands or decimals."""
 _MAX_NUMBER_LENGTH = 1000
-GENERATED = frozenset({"id", "nodeid", "routeid", "created", "updated", "rowversion", "version"})
-"""The normalized names of the attributes that the database assigns. A node's `version` is an ordinary column."""
 
 
 class Column(NamedTuple):
@@ -40,12 +41,19 @@ class Column(NamedTuple):
     is_nullable: bool
     check: Callable[[Any], Any]
 
+    @property
+    def is_numeric(self) -> bool:
+        """Whether the column contains numbers."""
+        return self.kind in (int, Decimal)
+
     def convert(self, value: Any, decimal_mark: str = ".") -> Any:
         """Convert a value from a file to the attribute's type, and validate it.
 
         Raises:
             InvalidInputError: The value is invalid.
         """
+        if self.kind is dict:
+            return self.check(value)
         if value is None and self.is_nullable:
             return None
         if value is None:
@@ -58,14 +66,20 @@ class Column(NamedTuple):
             if (flag := _FLAGS.get(str(value).strip().lower())) is None:
                 raise InvalidInputError(f"{quoted(value)} is neither true nor false")
             return flag
+        number = self.parse_number(value, decimal_mark)
+        if self.kind is int and number != number.to_integral_value():
+            raise InvalidInputError(f"{quoted(value)} is not a whole number")
+        return self.check(self.kind(number))
+
+    def parse_number(self, value: Any, decimal_mark: str = ".") -> Decimal:
+        """Read a number without validating its range."""
+        if isinstance(value, Decimal) and value.is_finite() and abs(value.adjusted()) < _MAX_NUMBER_LENGTH:
+            return value
         if not isinstance(value, str):
             decimal_mark = "."
         elif self.kind is int:
             decimal_mark = ""  # A cost of 1.000 is more likely to mean 1000 than 1.
-        number = _number(str(value).strip(), decimal_mark)
-        if self.kind is int and number != number.to_integral_value():
-            raise InvalidInputError(f"{quoted(value)} is not a whole number")
-        return self.check(self.kind(number))
+        return _number(str(value).strip(), decimal_mark)
 
 
 def quoted(value: object) -> str:
@@ -77,7 +91,7 @@ def quoted(value: object) -> str:
 def as_status(text: str) -> str:
     """Expand a short status such as `connected` to `STATUS_CONNECTED`."""
     status = text.upper().replace(" ", "_")
-    return status if status.startswith("STATUS_") else f"STATUS_{status}"
+    return sys.intern(status if status.startswith("STATUS_") else f"STATUS_{status}")
 
 
 def decimal_mark_of(text: str) -> str | None:
@@ -125,6 +139,15 @@ def _references(model: Any, *names: str) -> dict[str, Column]:
     return {name: each._replace(is_required=model is Node, is_nullable=model is Mesh) for name, each in columns.items()}
 
 
+def _parse_labels(value: Any) -> dict[str, str]:
+    try:
+        labels = json.loads(value) if isinstance(value, str) else value
+    except (ValueError, RecursionError):
+        raise InvalidInputError('the labels must be a JSON object, such as {"site": "ams"}') from None
+    return {} if labels is None else check_labels("labels", labels)
+
+
+_LABELS = Column("labels", "mesh_labels", dict, None, is_required=False, is_nullable=False, check=_parse_labels)
 ATTRIBUTES: dict[Kind, dict[str, Column]] = {
     "meshes": _attributes(Mesh, "name", "description", "allow_join", "status", "public_key"),
     "nodes": _attributes(
@@ -135,7 +158,7 @@ ATTRIBUTES: dict[Kind, dict[str, Column]] = {
 """The columns that are attributes of the models. The hash of a mesh's join key is deliberately missing."""
 COLUMNS: dict[Kind, dict[str, Column]] = {
     "meshes": ATTRIBUTES["meshes"],
-    "nodes": ATTRIBUTES["nodes"] | _references(Mesh, "mesh"),
+    "nodes": ATTRIBUTES["nodes"] | _references(Mesh, "mesh") | {"labels": _LABELS},
     "routes": _references(Node, "source", "target")
     | ATTRIBUTES["routes"]
     | _references(Mesh, "source_mesh", "target_mesh"),
@@ -158,10 +181,11 @@ def column_of(kind: Kind, header: str) -> Column | None:
     return _BY_HEADER[kind].get(normalized(header))
 
 
-def unknown_column(kind: Kind, header: str) -> str:
-    """Return the warning for a header that names no column."""
-    if normalized(header) in GENERATED:
-        return f"column {quoted(header)} is ignored, because the database assigns its values"
-    by_header, start = _BY_HEADER[kind], normalized(header)[:40]
-    [nearest] = get_close_matches(start, by_header, 1, cutoff=0)
-    return f"unknown column {quoted(header)} is ignored; the nearest known column is {by_header[nearest].name!r}"
+def list_examples(names: list[str], limit: int = 3) -> str:
+    """Return the first names for a message, and the number of the others."""
+    return ", ".join(map(quoted, names[:limit])) + f" and {len(names) - limit:,} more" * (len(names) > limit)
+
+
+def count_rows(number: int, kind: Kind) -> str:
+    """Return a phrase such as `1 node` or `2 routes`."""
+    return f"{number:,} {kind if number != 1 else SINGULAR[kind]}"

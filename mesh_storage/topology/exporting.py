@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import secrets
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,12 +14,13 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh
 from mesh_storage.sync.storage import MeshStorage
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.topology import csv_format, graphml_format, json_format
+from mesh_storage.topology import csv_format, graphml_writer, json_format
 from mesh_storage.topology.columns import ATTRIBUTES, quoted
 from mesh_storage.topology.files import Format, format_of
 from mesh_storage.topology.records import Kind, Record, Topology
 
-_BATCH_SIZE = 10_000
+_BATCH_SIZE = 2000
+_WRITE_LENGTH = 2**20
 
 
 @dataclass(frozen=True)
@@ -58,11 +61,12 @@ def export_text(
     topology = storage.run(
         lambda uow: _read(uow, mesh, kind, has_routes=has_routes), read_only=True, isolation="repeatable read"
     )
+    counts = len(topology.nodes) * has_nodes, len(topology.routes)
     if kind == "csv":
         text = csv_format.write("routes", topology.routes) if routes else csv_format.write("nodes", topology.nodes)
     else:
-        text = (json_format if kind == "json" else graphml_format).write(topology)
-    return Exported(text, len(topology.nodes) * has_nodes, len(topology.routes), tuple(topology.warnings))
+        text = json_format.write(topology) if kind == "json" else "".join(graphml_writer.write(topology))
+    return Exported(text, *counts, tuple(topology.warnings))
 
 
 def export_file(
@@ -83,23 +87,26 @@ def export_file(
         raise InvalidInputError(f"cannot write {file}: an export separates cells with commas; use .csv", field="path")
     exported = export_text(storage, mesh=mesh, format=kind, routes=routes)
     # Excel reads UTF-8 only if the file has a byte order mark.
-    data = exported.text.encode("utf-8-sig" if kind == "csv" and not exported.text.isascii() else "utf-8")
+    encoding = "utf-8-sig" if kind == "csv" and not exported.text.isascii() else "utf-8"
+    parts = (exported.text[start : start + _WRITE_LENGTH] for start in range(0, len(exported.text), _WRITE_LENGTH))
     try:
-        _replace(file, data)
+        _replace(file, codecs.iterencode(parts, encoding))
     except OSError as error:
         raise InvalidInputError(f"cannot write {file}: {error.strerror}", field="path") from None
     return exported
 
 
-def _replace(file: Path, data: bytes) -> None:
+def _replace(file: Path, data: Iterable[bytes]) -> None:
     if file.exists() and not file.is_file():  # A device or a pipe cannot be replaced.
-        file.write_bytes(data)
+        with file.open("wb") as stream:
+            stream.writelines(data)
         return
     file = file.resolve()
     temporary = file.with_name(f".export-{secrets.token_hex(4)}")
     try:
         temporary.touch(file.stat().st_mode if file.exists() else 0o666)
-        temporary.write_bytes(data)
+        with temporary.open("wb") as stream:
+            stream.writelines(data)
         temporary.replace(file)
     finally:
         temporary.unlink(missing_ok=True)
@@ -124,6 +131,10 @@ def _read(uow: UnitOfWork, mesh_name: str | None, kind: Format, *, has_routes: b
         ends[node.id] = node.name, mesh_names.get(node.mesh_id)
         topology.nodes.append(record := _record("nodes", f"node {quoted(node.name)}", node))
         record.values["mesh"] = ends[node.id][1]
+        record.values["labels"] = dict(node.mesh_labels)
+    if not any(record.values["labels"] for record in topology.nodes):  # The previous release warns about the column.
+        for record in topology.nodes:
+            del record.values["labels"]
     names_meshes = kind == "graphml" or max(Counter(name for name, _ in ends.values()).values(), default=0) > 1
     crossing = 0
     for route in uow.routes.stream(batch_size=_BATCH_SIZE) if has_routes else ():

@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Literal, TypeAlias
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology import csv_format, graphml_format, json_format
+from mesh_storage.tables import validation
+from mesh_storage.tables.labels import check_keys
+from mesh_storage.topology import csv_format, graphml_reader, json_format, xlsx_format
 from mesh_storage.topology.collector import Collector
+from mesh_storage.topology.columns import COLUMNS, quoted
+from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import Topology, raise_problems, unreadable
+from mesh_storage.topology.tables import Options, Table
 from mesh_storage.topology.text_encoding import decode
 
 Format: TypeAlias = Literal["csv", "json", "graphml"]
+InputFormat: TypeAlias = Literal["csv", "json", "graphml", "xlsx"]
+Paths: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 
-MAX_FILE_BYTES = 2**28
+_CHUNK_BYTES = 2**20
 _FORMATS: dict[str, Format] = {
     ".csv": "csv", ".tsv": "csv", ".txt": "csv", ".json": "json", ".graphml": "graphml", ".xml": "graphml"
 }  # fmt: skip
@@ -32,33 +42,84 @@ def format_of(path: Path, given: str | None = None) -> Format:
     return found
 
 
-def read_file(path: str | os.PathLike[str]) -> Topology:
-    """Read and validate a CSV, JSON or GraphML file of at most 256 MiB, without using a database.
+def read_file(
+    path: Paths,
+    *,
+    format: InputFormat | None = None,  # noqa: A002 - the name of the command's option
+    columns: Mapping[str, str] | None = None,
+    labels: Mapping[str, str] | None = None,
+    strict: bool | None = None,
+    sheet: str | None = None,
+) -> Topology:
+    """Read and validate one or more files without using a database. The arguments are as for `import_file`.
 
     Raises:
         InvalidFileError: The file has invalid rows.
         InvalidInputError: The file is missing, too large, malformed or ambiguous. The message names the cause.
-        ConfigurationError: The file is GraphML, and networkx is not installed.
+        ConfigurationError: The file is a workbook, and the extra `xlsx` is not installed.
     """
-    collector = collect(path)
+    collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet))
     raise_problems(collector.topology.source, collector.problems, collector.topology.warnings)
     return collector.topology
 
 
-def collect(path: str | os.PathLike[str]) -> Collector:
-    """Read a file like `read_file`, but return its invalid rows together with its valid rows."""
-    file, collector = Path(path), Collector(os.fspath(path))
-    kind, source = format_of(file), collector.topology.source
+def collect(path: Paths, options: Options) -> Collector:
+    """Read files like `read_file`, but return their invalid rows together with their valid rows."""
+    _check_options(options)
+    paths = [path] if isinstance(path, (str, os.PathLike)) else path
+    sources = {name: "standard input" if name == "-" else name for name in map(os.fspath, paths)}
+    if not sources:
+        raise InvalidInputError("path must name at least one file", field="path")
+    collector = Collector(Topology(" + ".join(sources.values())), options)
+    budget = SizeBudget()
+    for name, source in sources.items():
+        file = Topology(source, warnings=collector.topology.warnings)
+        for place, table in _read_tables(name, file, options, budget):
+            collector.add_table(place, table)
+    collector.finish()
+    return collector
+
+
+def _check_options(options: Options) -> None:
+    if options.format not in (None, "xlsx", *_FORMATS.values()):
+        raise InvalidInputError("format must be 'csv', 'json', 'graphml' or 'xlsx'", field="format")
+    if options.strict is not None:
+        validation.flag("strict", options.strict)
+    for header in check_keys("labels", options.labels).values():
+        validation.text("labels", header)
+    known = [*COLUMNS["nodes"] | COLUMNS["routes"], "id"]
+    for name, header in options.columns.items():
+        validation.text("columns", header, empty=True)
+        if name not in known:
+            raise InvalidInputError(f"there is no column {quoted(name)}; use {', '.join(known)}", field="columns")
+
+
+def _read_tables(path: str, file: Topology, options: Options, budget: SizeBudget) -> Iterator[tuple[str, Table]]:
+    suffix = Path(path).suffix.lower()
+    file_format = options.format or ("xlsx" if suffix in (".xlsx", ".xlsm") else _FORMATS.get(suffix))
+    if file_format is None:
+        remedy = "pass --format, or use a file whose name ends in .xlsx, .csv, .json or .graphml"
+        raise InvalidInputError(f"the format of {file.source} is unknown; {remedy}", field="path")
+    chunks = _read_chunks(path, file.source, file_format, budget)
+    if file_format == "xlsx":
+        return xlsx_format.read(b"".join(chunks), file, options, budget)
+    if file_format == "graphml":
+        tables = graphml_reader.read(chunks, file)
+    elif file_format == "json":
+        tables = json_format.read(decode(b"".join(chunks), file), file, options)
+    else:
+        tables = iter([csv_format.read(decode(b"".join(chunks), file), file, options)])
+    return ((file.source, table) for table in tables)
+
+
+def _read_chunks(path: str, source: str, file_format: str, budget: SizeBudget) -> Iterator[bytes]:
     try:
-        with file.open("rb") as stream:
-            is_too_large = os.fstat(stream.fileno()).st_size > MAX_FILE_BYTES
-            data = b"" if is_too_large else stream.read(MAX_FILE_BYTES + 1)  # A pipe does not report its size.
+        with nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as stream:
+            size = 0 if path == "-" else os.fstat(stream.fileno()).st_size
+            budget.spend(source, file_format, size)
+            while chunk := stream.read(_CHUNK_BYTES):
+                budget.spend(source, file_format, max(0, len(chunk) - size))  # A pipe does not report its size.
+                size = max(0, size - len(chunk))
+                yield chunk
     except OSError as error:
         raise unreadable(source, str(error.strerror)) from None
-    if is_too_large or len(data) > MAX_FILE_BYTES:
-        raise unreadable(source, f"the file is larger than the limit of {MAX_FILE_BYTES >> 20} MiB; split the file")
-    if kind == "graphml":
-        graphml_format.read(data, collector)
-    else:
-        (csv_format if kind == "csv" else json_format).read(decode(data, collector.topology), collector)
-    return collector

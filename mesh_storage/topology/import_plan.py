@@ -2,26 +2,43 @@
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.topology.columns import ATTRIBUTES, quoted
-from mesh_storage.topology.records import KINDS, Kind, Problem, Record, Topology
+from mesh_storage.tables.labels import MAX_LABELS
+from mesh_storage.topology.columns import ATTRIBUTES, count_rows, list_examples, quoted
+from mesh_storage.topology.records import KINDS, Kind, Problem, Record, RowChange, Topology
+from mesh_storage.topology.repeated_names import match_suffixes
+from mesh_storage.topology.route_matching import pair_routes
 
 CHUNK_SIZE = 5000
 Values = dict[str, Any]
 _ANY_MESH = object()
-_EXAMPLES = 3
-"""The number of names that a warning lists."""
+_PREVIEW_ROWS = 10
+"""The number of added rows, and of changed rows, that the preview shows for each table."""
+
+
+class Update(NamedTuple):
+    """The differences between a file and one stored row."""
+
+    id: str
+    values: Values
+    labels: dict[str, str | None] | None
+    """The labels to set. None removes a label."""
+
+
+def merge_labels(labels: dict[str, str], changes: dict[str, str | None] | None) -> dict[str, str]:
+    """Return the labels after setting and removing some of them."""
+    return {key: value for key, value in {**labels, **(changes or {})}.items() if value is not None}
 
 
 @dataclass
@@ -29,7 +46,7 @@ class Changes:
     """The attribute values of the rows to write, for one table."""
 
     added: list[Values] = field(default_factory=list[Values])
-    changed: list[Values] = field(default_factory=list[Values])
+    changed: list[Update] = field(default_factory=list[Update])
     unchanged: int = 0
 
 
@@ -48,6 +65,10 @@ class ImportPlan:
         self.changes = {kind: Changes() for kind in KINDS}
         self.problems: list[Problem] = []
         self.warnings: list[str] = []
+        self.preview: list[RowChange] = []
+        self._unknown_ends: list[str] = []
+        self._names: dict[str, str] = {}
+        """The names of the nodes at the ends of routes, by id."""
         self._uow, self._topology, self._mesh = uow, topology, mesh
         self._mesh_ids: dict[str | None, str | None] = {None: None}
         self._nodes = defaultdict[str, dict[str | None, Values]](dict)
@@ -61,6 +82,8 @@ class ImportPlan:
         }
         self._plan_meshes()
         self._read_nodes()
+        self._renamed = match_suffixes(topology.nodes, self._find_stored_address)
+        self._warn_about_addresses()
         self._plan_nodes()
         self._plan_routes()
 
@@ -86,21 +109,37 @@ class ImportPlan:
         names = {each.values["name"] for each in topology.nodes}
         names.update(each.values[end] for each in topology.routes for end in ("source", "target"))
         for part in chunks(names):
-            for node in self._uow.nodes.list(_is_among(Node.name, part)):
-                self._nodes[node.name][node.mesh_id] = _values("nodes", node, "mesh_id")
+            for node in self._uow.nodes.list(is_among(Node.name, part)):
+                self._nodes[node.name][node.mesh_id] = _values("nodes", node, "mesh_id") | {
+                    "labels": dict(node.mesh_labels)
+                }
                 self._stored_ids.add(node.id)
+
+    def _find_stored_address(self, record: Record) -> str | None:
+        matches = self._matches(record.values["name"], self._mesh_of(record.values.get("mesh", _ANY_MESH)))
+        return matches[0]["ip_address"] if matches else None
+
+    def _apply_labels(self, record: Record, values: Values, matches: list[Values]) -> None:
+        if record.labels:
+            stored: dict[str, str] = matches[0].get("labels", {}) if matches else {}
+            values["labels"] = merge_labels(values.get("labels", stored), record.labels)
+            if len(values["labels"]) > MAX_LABELS:
+                self._problem(record, "labels", f"the node would have more than {MAX_LABELS} labels; remove some")
 
     def _plan_nodes(self) -> None:
         topology, seen = self._topology, dict[str, Record]()
         repeated, preferred, in_a_mesh = list[str](), list[str](), list[str]()
         for record in topology.nodes:
             values = dict(record.values)
+            values["name"] = self._renamed.get((values.get("mesh"), values["name"]), values["name"])
             name, mesh = values["name"], self._mesh_of(values.pop("mesh", _ANY_MESH))
             matches = self._matches(name, mesh)
+            self._apply_labels(record, values, matches)
             if len(matches) > 1:
                 self._problem(record, "name", f"{quoted(name)} exists in several meshes; choose one with --mesh")
             elif matches and matches[0]["id"] in seen:
-                self._problem(record, "name", f"{quoted(name)} is already listed in {seen[matches[0]['id']].location}")
+                problem = f"{quoted(name)} is already listed in {seen[matches[0]['id']].location}"
+                self._problem(record, "name", problem + "; to add a suffix, pass --lenient" * (not record.is_lenient))
             elif matches:
                 seen[matches[0]["id"]] = record
                 self._in_file[name].append(matches[0])
@@ -109,8 +148,9 @@ class ImportPlan:
                     in_a_mesh.append(name)
                 elif mesh is _ANY_MESH and len(self._nodes[name]) > 1:
                     preferred.append(name)
-            elif "ip_address" not in values and not topology.address_defaults_to_name:
-                self._problem(record, "ip_address", "a value is required for a new node")
+            elif "ip_address" not in values and not (record.is_lenient or topology.address_defaults_to_name):
+                remedy = "pass --column ip_address=HEADER, or --lenient to use the name"
+                self._problem(record, "ip_address", f"a value is required for a new node; {remedy}")
                 self._rejected_nodes.add(name)
             else:
                 if self._nodes.get(name):
@@ -130,10 +170,18 @@ class ImportPlan:
                 in_a_mesh, "names match existing nodes of a mesh", "pass --mesh to import the file as a separate mesh"
             )
 
+    def _warn_about_addresses(self) -> None:
+        names = [
+            node.values["name"] for node in self._topology.nodes if node.is_lenient and "ip_address" not in node.values
+        ]
+        problem = f"the file has no address for {count_rows(len(names), 'nodes')}"
+        self._warn(
+            names, problem, "a new node gets its name as the address, unless you pass --column ip_address=HEADER"
+        )
+
     def _warn(self, names: list[str], problem: str, remedy: str) -> None:
         if names:
-            more = f" and {len(names) - _EXAMPLES:,} more" * (len(names) > _EXAMPLES)
-            self.warnings.append(f"{problem}: {', '.join(map(quoted, names[:_EXAMPLES]))}{more}; {remedy}")
+            self.warnings.append(f"{problem}: {list_examples(names)}; {remedy}")
 
     def _mesh_of(self, in_file: Any) -> Any:
         return in_file if self._mesh is None else self._mesh
@@ -147,77 +195,100 @@ class ImportPlan:
 
     def _end_id(self, record: Record, end: str) -> str | None:
         name, mesh = record.values[end], self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
+        name = self._renamed.get((record.values.get(f"{end}_mesh"), name), name)
         matches = (self._in_file.get(name) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if len(matches) == 1:
+            self._names[matches[0]["id"]] = name
             return str(matches[0]["id"])
         if matches:
             self._problem(record, end, f"{quoted(name)} exists in several meshes; choose one with --mesh")
+        elif record.is_lenient:
+            self._unknown_ends.append(name)
         elif name not in self._rejected_nodes:
             place = f" in mesh {quoted(mesh)}" if isinstance(mesh, str) else ""
-            self._problem(record, end, f"there is no node {quoted(name)}{place}; import the node first")
+            self._problem(
+                record, end, f"there is no node {quoted(name)}{place}; import the node first, or pass --lenient"
+            )
         return None
 
-    def _plan_routes(self) -> None:
-        wanted = defaultdict[tuple[str, str], list[Values]](list)
+    def _resolve_routes(self) -> dict[tuple[str, ...], list[Values]]:
+        """Return the file's routes by the sorted ids of their ends."""
+        wanted = defaultdict[tuple[str, ...], list[Values]](list)
+        skipped = 0
         for record in self._topology.routes:
             source, target = self._end_id(record, "source"), self._end_id(record, "target")
-            if source is not None and source == target:
+            if source is None or target is None:
+                skipped += 1
+            elif source == target:
                 self._problem(record, "target", "the route leads from a node to itself")
-            elif source is not None and target is not None:
-                wanted[source, target].append({k: v for k, v in record.values.items() if k in ATTRIBUTES["routes"]})
-        stored = defaultdict[tuple[str, str], list[Values]](list)
-        for part in chunks({source for source, _ in wanted} & self._stored_ids):
-            for route in self._uow.routes.list(_is_among(Route.source_node_id, part), order_by=Route.id):
-                ends = route.source_node_id, route.target_node_id
-                if ends in wanted:
-                    stored[ends].append(_values("routes", route, "source_node_id", "target_node_id"))
-        for (source, target), routes in wanted.items():
-            for values, match in _pair(routes, stored.get((source, target), [])):
-                if match is None:
-                    self._add("routes", {**values, "source_node_id": source, "target_node_id": target})
-                else:
-                    self._compare("routes", match, values)
+            else:
+                values = {name: value for name, value in record.values.items() if name in ATTRIBUTES["routes"]}
+                values.update(source_node_id=source, target_node_id=target)
+                wanted[tuple(sorted((source, target)))].append(values)
+        problem = f"skipped {count_rows(skipped, 'routes')} to undeclared nodes"
+        self._warn([*dict.fromkeys(self._unknown_ends)], problem, "pass the file of the nodes to the same import")
+        return wanted
+
+    def _plan_routes(self) -> None:
+        wanted = self._resolve_routes()
+        for pairs in chunks([*wanted]):
+            stored = self._read_routes([pair for pair in pairs if self._stored_ids.issuperset(pair)])
+            for pair in pairs:
+                for values, match in pair_routes(wanted.pop(pair), stored.get(pair, [])):
+                    if match is None:
+                        self._add("routes", values)
+                    else:
+                        del values["source_node_id"], values["target_node_id"]
+                        self._compare("routes", match, values)
+
+    def _read_routes(self, pairs: list[tuple[str, str]]) -> dict[tuple[str, ...], list[Values]]:
+        """Return the stored routes between the pairs of nodes, in both directions."""
+        stored = defaultdict[tuple[str, ...], list[Values]](list)
+        if pairs:
+            first, second = zip(*pairs, strict=True)
+            ends = sa.select(_unnest([*first, *second]), _unnest([*second, *first]))
+            is_listed = sa.tuple_(Route.source_node_id, Route.target_node_id).in_(ends)
+            for route in self._uow.routes.list(is_listed, order_by=Route.id):
+                pair = tuple(sorted((route.source_node_id, route.target_node_id)))
+                stored[pair].append(_values("routes", route, "source_node_id", "target_node_id"))
+        return stored
 
     def _add(self, kind: Kind, values: Values) -> Values:
         self.changes[kind].added.append(row := {**values, "id": next(self._new_ids[kind])})
+        if len(self.changes[kind].added) <= _PREVIEW_ROWS:
+            shown = {name: values[name] for name in (*ATTRIBUTES[kind], "labels") if name in values and name != "name"}
+            self.preview.append(RowChange(kind, self._describe(row), None, shown))
         return row
 
     def _compare(self, kind: Kind, stored: Values, values: Values) -> None:
-        if all(stored[name] == value for name, value in values.items()):
-            self.changes[kind].unchanged += 1
-        else:
-            self.changes[kind].changed.append(stored | values)
+        changes = self.changes[kind]
+        new = {name: value for name, value in values.items() if stored[name] != value}
+        if not new:
+            changes.unchanged += 1
+            return
+        if len(changes.changed) < _PREVIEW_ROWS:
+            self.preview.append(RowChange(kind, self._describe(stored), {name: stored[name] for name in new}, {**new}))
+        labels = None
+        if "labels" in new:
+            before, after = stored["labels"], new.pop("labels")
+            labels = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
+        changes.changed.append(Update(stored["id"], new, labels))
+
+    def _describe(self, row: Values) -> str:
+        return row.get("name") or f"{self._names[row['source_node_id']]} -> {self._names[row['target_node_id']]}"
 
     def _problem(self, record: Record, column: str, message: str) -> None:
         self.problems.append(Problem(record.location, column, message))
 
 
-def _is_among(attribute: Any, values: list[str]) -> Any:
+def is_among(attribute: Any, values: list[str]) -> Any:
     """Return a criterion for a join. With IN and without statistics, the server compares each row with every value."""
-    return attribute.in_(sa.select(sa.func.unnest(sa.literal(values, sa.ARRAY(sa.Text)))))
+    return attribute.in_(sa.select(_unnest(values)))
 
 
 def _values(kind: Kind, entity: object, *more: str) -> Values:
     return {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], *more)}
 
 
-def _pair(wanted: list[Values], stored: list[Values]) -> list[tuple[Values, Values | None]]:
-    """Pair the parallel routes of a file with stored routes: equal routes first, and the rest in order."""
-    if not stored or len(wanted) == len(stored) == 1:
-        return [(values, stored[0] if stored else None) for values in wanted]
-    if len(wanted) == len(stored) and all(a.items() <= b.items() for a, b in zip(wanted, stored, strict=True)):
-        return [*zip(wanted, stored, strict=True)]
-    unpaired = {route["id"]: route for route in stored}
-    matches: dict[int, Values] = {}
-    by_columns = defaultdict[tuple[str, ...], list[int]](list)
-    for position, values in enumerate(wanted):
-        by_columns[tuple(sorted(values))].append(position)
-    for names in sorted(by_columns, key=len, reverse=True):  # A route with fewer columns is equal to more routes.
-        equal = defaultdict[tuple[Any, ...], deque[Values]](deque)
-        for route in unpaired.values():
-            equal[tuple(map(route.get, names))].append(route)
-        for position in by_columns[names]:
-            if candidates := equal.get(tuple(map(wanted[position].get, names))):
-                matches[position] = unpaired.pop(candidates.popleft()["id"])
-    rest = iter(unpaired.values())
-    return [(values, matches.get(position) or next(rest, None)) for position, values in enumerate(wanted)]
+def _unnest(values: list[str]) -> Any:
+    return sa.func.unnest(sa.literal(values, sa.ARRAY(sa.Text)))

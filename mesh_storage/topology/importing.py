@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-import os
 import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import sqlalchemy as sa
+
+from mesh_storage.errors import AlreadyExistsError, MissingReferenceError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.sync.storage import MeshStorage
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
 from mesh_storage.topology.collector import Collector
 from mesh_storage.topology.columns import ATTRIBUTES
-from mesh_storage.topology.files import collect
-from mesh_storage.topology.import_plan import Changes, ImportPlan, chunks
-from mesh_storage.topology.records import KINDS, Kind, Problem, Report, Topology, raise_problems
+from mesh_storage.topology.files import InputFormat, Paths, collect
+from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, Values, chunks, is_among, merge_labels
+from mesh_storage.topology.records import KINDS, Kind, Problem, Report, RowChange, Topology, raise_problems
+from mesh_storage.topology.tables import Options
 
+_IMPORT_LOCK = int.from_bytes(b"meshimpt")
+_ATTEMPTS = 5
+_FOREIGN_KEYS = {"meshes": (), "nodes": ("mesh_id",), "routes": ("source_node_id", "target_node_id")}
 _MODELS: dict[Kind, Any] = {"meshes": Mesh, "nodes": Node, "routes": Route}
 
 
@@ -44,34 +52,48 @@ class Imported:
     """The counts for routes."""
     warnings: tuple[str, ...]
     """The parts of the file that were ignored or adjusted."""
+    mappings: tuple[str, ...] = ()
+    """How the headers were mapped to columns, for each table that has other headers than ours."""
+    changes: tuple[RowChange, ...] = ()
+    """The first ten added and the first ten changed rows of each table."""
 
 
 def import_file(
     storage: MeshStorage,
-    path: str | os.PathLike[str],
+    path: Paths,
     *,
     mesh: str | None = None,
     dry_run: bool = False,
     progress: Report | None = None,
+    format: InputFormat | None = None,  # noqa: A002 - the name of the command's option
+    columns: Mapping[str, str] | None = None,
+    labels: Mapping[str, str] | None = None,
+    strict: bool | None = None,
+    sheet: str | None = None,
 ) -> Imported:
-    """Add and update the meshes, nodes and routes of a CSV, JSON or GraphML file in one transaction.
+    """Add and update the meshes, nodes and routes of CSV, Excel, JSON or GraphML files in one transaction.
 
-    An import never deletes a row, and importing the same file again changes nothing. For a file with more than
-    about a million rows, raise the storage's `idle_in_transaction_timeout`, because the transaction is idle while the
-    rows are compared.
+    An import never deletes a row, and importing the same file again changes nothing. For a very large file, raise the
+    storage's `idle_in_transaction_timeout`, because the transaction is idle while the rows are compared.
 
     Args:
         storage: The storage to import into.
-        path: The file, of at most 256 MiB. Its suffix determines the format.
+        path: A file or a list of files. `-` stands for standard input.
         mesh: The name of the mesh for all nodes, instead of the file's `mesh` column. A missing mesh is created.
-        dry_run: Whether to only count the changes.
+        dry_run: Whether to only report the changes.
         progress: A function that receives the name of the step, the number of written rows and their total number.
+        format: `csv`, `xlsx`, `json` or `graphml`. By default, each file's suffix determines its format.
+        columns: The headers to read columns from, such as `{"name": "Asset"}`. An empty header ignores the column.
+        labels: The headers to store as node labels, such as `{"site": "Site"}`.
+        strict: Whether to reject missing names and addresses, repeated names and links to unknown nodes. By default,
+            they are rejected unless another tool wrote the file.
+        sheet: The only sheet to read from a workbook.
 
     Raises:
         InvalidFileError: The file has invalid rows, so nothing was stored.
         InvalidInputError: The file is missing, too large, malformed or ambiguous. The message names the cause.
     """
-    collector = collect(path)
+    collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet))
     return _import(storage, collector, mesh=mesh, dry_run=dry_run, progress=progress)
 
 
@@ -84,8 +106,7 @@ def import_topology(
     progress: Report | None = None,
 ) -> Imported:
     """Import the result of `read_file`, which you may have changed. The other arguments are as for `import_file`."""
-    collector = Collector(topology.source)
-    collector.topology = topology
+    collector = Collector(topology)
     return _import(storage, collector, mesh=mesh, dry_run=dry_run, progress=progress)
 
 
@@ -100,6 +121,8 @@ def _import(
     topology, problems = collector.topology, collector.problems
 
     def work(uow: UnitOfWork) -> ImportPlan:
+        if not dry_run:  # Routes have no unique key, so two concurrent imports would both add the same routes.
+            uow.session.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.literal(_IMPORT_LOCK, sa.BigInteger))))
         plan = ImportPlan(uow, topology, mesh, collector.rejected_nodes)
         raise_problems(topology.source, sorted([*problems, *plan.problems], key=_line), topology.warnings)
         for kind in () if dry_run else KINDS:
@@ -108,12 +131,22 @@ def _import(
 
     if mesh is not None:
         validation.text("mesh", mesh, 255)
-    # Routes have no unique key, so at a lower isolation level two concurrent imports would both add the same routes.
-    plan = storage.run(work, isolation="serializable", read_only=validation.flag("dry_run", dry_run))
+    plan = _run(storage, work, dry_run=validation.flag("dry_run", dry_run))
     meshes, nodes, routes = (
         Counts(len(each.added), len(each.changed), each.unchanged) for each in plan.changes.values()
     )
-    return Imported(meshes, nodes, routes, (*topology.warnings, *plan.warnings))
+    return Imported(
+        meshes, nodes, routes, (*topology.warnings, *plan.warnings), (*topology.mappings,), (*plan.preview,)
+    )
+
+
+def _run(storage: MeshStorage, work: Callable[[UnitOfWork], ImportPlan], *, dry_run: bool) -> ImportPlan:
+    if dry_run:
+        return storage.run(work, isolation="repeatable read", read_only=True)
+    for _ in range(_ATTEMPTS - 1):
+        with suppress(AlreadyExistsError, MissingReferenceError):  # A service added or deleted a node after planning.
+            return storage.run(work, isolation="read committed")
+    return storage.run(work, isolation="read committed")
 
 
 def _line(problem: Problem) -> int:
@@ -122,13 +155,30 @@ def _line(problem: Problem) -> int:
     return int(line[1]) if line else 0
 
 
+def _lock_and_merge(uow: UnitOfWork, kind: Kind, updates: list[Update]) -> list[Values]:
+    """Lock the rows and apply the updates to their current values, which keeps the changes of other writers."""
+    model = _MODELS[kind]
+    by_id = {update.id: update for update in updates}
+    names = ("id", *ATTRIBUTES[kind], *_FOREIGN_KEYS[kind])
+    rows: list[Values] = []
+    for entity in getattr(uow, kind).list(is_among(model.id, [*by_id]), order_by=model.id, for_update=True):
+        update = by_id[entity.id]
+        row = {name: getattr(entity, name) for name in names} | update.values
+        if update.labels:
+            row["labels"] = merge_labels(entity.mesh_labels, update.labels)
+        rows.append(row)
+    return rows
+
+
 def _write(uow: UnitOfWork, kind: Kind, changes: Changes, progress: Report | None) -> None:
     model, repository = _MODELS[kind], getattr(uow, kind)
     # Writing an object replaces None with the column's default. `update_many` then stores the NULL.
     with_default = [name for name, column in ATTRIBUTES[kind].items() if column.default is not None]
     done, total = 0, len(changes.added) + len(changes.changed)
-    for is_new, rows in ((True, changes.added), (False, changes.changed)):
-        for chunk in chunks(rows):
+    # Changing the stored rows last keeps their locks short, and the order of ids avoids deadlocks.
+    for is_new, rows in ((True, changes.added), (False, sorted(changes.changed, key=lambda update: update.id))):
+        for part in chunks(rows):
+            chunk = part if is_new else _lock_and_merge(uow, kind, part)
             entities = [model(**row) for row in chunk]
             if is_new:
                 repository.add_many(entities)
@@ -137,6 +187,6 @@ def _write(uow: UnitOfWork, kind: Kind, changes: Changes, progress: Report | Non
             for name in with_default:
                 if ids := [row["id"] for row in chunk if row.get(name, "") is None]:
                     repository.update_many(model.id.in_(ids), values={name: None})
-            done += len(chunk)
+            done += len(part)
             if progress is not None:
                 progress(kind, done, total)

@@ -1,45 +1,123 @@
-"""Read and write a topology as a JSON object with the lists `meshes`, `nodes` and `routes`."""
+"""Read our own JSON, node-link JSON and lists of devices, and write our own JSON."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any, cast
 
-from mesh_storage.topology.collector import Collector
-from mesh_storage.topology.columns import column_of, quoted
-from mesh_storage.topology.records import KINDS, Problem, Topology, unreadable
+from mesh_storage.topology.columns import list_examples, normalized
+from mesh_storage.topology.grids import parse_header
+from mesh_storage.topology.limits import check_row_count
+from mesh_storage.topology.records import ENDS, KINDS, Kind, Problem, Topology, unreadable
+from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
 
-_SHAPE = 'the file must contain an object with the lists "meshes", "nodes" or "routes"'
+_SHAPE = 'the file must contain an object with the lists "meshes", "nodes", "routes", "links" or "devices"'
+_LISTS: dict[Kind, tuple[str, ...]] = {
+    "meshes": ("meshes",),
+    "nodes": ("nodes", "devices", "vertices", "hosts", "machines", "results", "result"),
+    "routes": ("routes", "links", "edges", "connections"),
+}
+_WRAPPERS = ("data", "properties", "attributes", "nodeinfo", "network", "elements", "graph", "topology")
+"""The keys of objects whose members are read as members of the enclosing object."""
 
 
-def read(text: str, collector: Collector) -> None:
-    """Add the contents of a JSON file to `collector`. A list at the top level contains either nodes or routes."""
-    source = collector.topology.source
+def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
+    """Yield the tables of a JSON file. A list at the top level contains either nodes or routes."""
+    document = _parse(text, file.source, options)
+    del text
+    keys = _find_lists(document, file.source)
+    is_foreign = any(kind != key for kind, key in keys.items())
+    is_node_link = keys.get("routes", "routes") != "routes"
+    is_graph = is_node_link and "nodes" in keys
+    unused = [key for key in document if key not in keys.values() and (not is_foreign or _has_objects(document[key]))]
+    if unused:
+        file.warnings.append(f"unknown keys are ignored: {list_examples(unused, 20)}; {_SHAPE}")
+    check_row_count(file.source, sum(len(document[key]) for key in keys.values()))
+    bidirectional = document.get("directed") is not True if is_node_link else None
+    rows = {kind: [*_read_rows(key, document.pop(key), bidirectional=bidirectional)] for kind, key in keys.items()}
+    if is_graph:
+        _resolve_positions(rows["nodes"], rows["routes"])
+    for kind in keys:
+        yield Table(kind, sample_columns(rows[kind]), drain(rows[kind]), is_foreign=is_foreign, is_graph=is_graph)
+
+
+def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
     try:
         document: Any = json.loads(text, parse_float=Decimal)
     except (ValueError, ArithmeticError, RecursionError) as error:
         raise unreadable(source, f"the file is not valid JSON: {error}") from None
-    lists = _by_kind(document)
-    if lists.keys().isdisjoint(KINDS) or not all(isinstance(lists.get(kind, []), list) for kind in KINDS):
+    if issubclass(document.__class__, list):
+        header = parse_header(0, [*_as_object(document[0])], options) if document else None
+        return {header.kind if header else "nodes": document}
+    return _unwrap(_as_object(document))
+
+
+def _find_lists(document: dict[str, Any], source: str) -> dict[Kind, str]:
+    keys: dict[Kind, str] = {}
+    spellings = {key.lower(): key for key in document}
+    for kind, names in _LISTS.items():
+        for key in filter(None, map(spellings.get, names)):
+            if _has_objects(document[key]) or (key in (kind, "devices", "links") and isinstance(document[key], list)):
+                keys.setdefault(kind, key)
+            elif key == kind:
+                raise unreadable(source, _SHAPE)
+    if not keys:
         raise unreadable(source, _SHAPE)
-    collector.topology.warnings += [
-        f"unknown key {quoted(key)} is ignored; {_SHAPE}" for key in lists if key not in KINDS
-    ]
-    for kind in KINDS:
-        for number, row in enumerate(lists.get(kind, ()), 1):
-            if isinstance(row, dict):
-                collector.add_mapping(kind, f"item {number} of {kind}", cast("dict[str, Any]", row))
+    return keys
+
+
+def _as_object(value: Any) -> dict[str, Any]:
+    return cast("dict[str, Any]", value) if isinstance(value, dict) else {}
+
+
+def _has_objects(value: Any) -> bool:
+    items = value if issubclass(value.__class__, list) else _as_object(value).values()
+    return bool(items) and all(isinstance(item, dict) for item in items)
+
+
+def _unwrap(item: dict[str, Any]) -> dict[str, Any]:
+    for key in _WRAPPERS:
+        if isinstance(item.get(key), dict):
+            item = item.pop(key) | item
+    return item
+
+
+def _read_rows(key: str, items: Any, *, bidirectional: bool | None) -> Iterator[Row | Problem]:
+    """Yield the items of a list, or of an object whose keys are their ids."""
+    pairs: Any = _as_object(items).items() or ((None, item) for item in items)
+    for number, (item_id, item) in enumerate(pairs, 1):
+        location = f"item {number} of {key}"
+        if not issubclass(item.__class__, dict):
+            yield Problem(location, "1", "the item must be an object")
+            continue
+        cells = _unwrap(item)
+        for header, value in cells.items():
+            if header != "labels" and (related := _as_object(value)):  # REST APIs nest a related object.
+                names = ("id", "name") if header in ENDS else ("address", "value", "name")
+                cells[header] = next((related[name] for name in names if name in related), value)
+        yield Row(location, cells, item_id, bidirectional)
+
+
+def _resolve_positions(nodes: list[Row | Problem], links: list[Row | Problem]) -> None:
+    """Replace the ends of links that are positions in the list of nodes, as D3 writes them, with ids."""
+    cells = [link.cells for link in links if isinstance(link, Row)]
+    if not cells or any(type(link.get(end)) is not int for link in cells for end in ENDS):
+        return
+    ids: dict[int, Any] = {}
+    for position, node in enumerate(nodes):
+        if isinstance(node, Row):
+            members = {normalized(header): value for header, value in node.cells.items()}
+            if (node_id := members.get("id", members.get("nodeid", node.id))) is None:
+                nodes[position] = node._replace(id=str(position))
             else:
-                collector.problems.append(Problem(f"item {number} of {kind}", "1", "the item must be an object"))
-
-
-def _by_kind(document: Any) -> dict[str, Any]:
-    if not issubclass(document.__class__, list):
-        return document if issubclass(document.__class__, dict) else {}
-    keys: Any = document[0] if document and issubclass(document[0].__class__, dict) else ()
-    has_target = any((column := column_of("routes", key)) and column.name == "target" for key in keys)
-    return {"routes" if has_target else "nodes": document}
+                ids[position] = node_id
+    if {str(link[end]) for link in cells for end in ENDS}.isdisjoint(map(str, ids.values())) and all(
+        isinstance(node_id, str) for node_id in ids.values()
+    ):
+        for link in cells:
+            link.update({end: ids.get(link[end], link[end]) for end in ENDS})
 
 
 def exact(value: Any) -> Any:

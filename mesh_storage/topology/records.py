@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
@@ -10,6 +12,10 @@ from mesh_storage.errors import InvalidInputError
 
 Kind: TypeAlias = Literal["meshes", "nodes", "routes"]
 KINDS: tuple[Kind, ...] = ("meshes", "nodes", "routes")
+ENDS = ("source", "target")
+_EXAMPLES = 3
+_MAX_GROUPS = 20
+_VALUE = re.compile(r"""'[^']*'|"[^"]*"|-?\d+""")
 Report: TypeAlias = Callable[[str, int, int], None]
 """A progress callback, which receives the name of the step, the number of finished rows and the total number."""
 
@@ -24,6 +30,14 @@ class Record:
     """The validated values, by column name. A column that the file does not have is missing."""
     extra: dict[str, Any] | None = None
     """The GraphML attributes that an import ignores, such as `Latitude`."""
+    labels: dict[str, str | None] | None = None
+    """The labels to set on a node, in addition to its other labels. None removes a label."""
+    is_lenient: bool = False
+    """Whether a new node without an address gets its name as the address, or a route to an unknown node is skipped."""
+    id: str | None = None
+    """The id that another tool's table or JSON file gives the node."""
+    repeated_name: str | None = None
+    """The node's name in the file, if other nodes have the same name."""
 
 
 @dataclass
@@ -42,6 +56,22 @@ class Topology:
     """The parts of the file that were ignored or adjusted."""
     address_defaults_to_name: bool = False
     """Whether a new node without an address gets its name as the address. This is true for GraphML."""
+    mappings: list[str] = field(default_factory=list[str])
+    """How the headers were mapped to columns, for each table that has other headers than ours."""
+
+
+@dataclass(frozen=True)
+class RowChange:
+    """One row that an import adds or changes."""
+
+    kind: str
+    """`meshes`, `nodes` or `routes`."""
+    name: str
+    """The name of the mesh or the node, or the names of the route's ends."""
+    old: dict[str, Any] | None
+    """The stored values of the columns that change, or None for a new row."""
+    new: dict[str, Any]
+    """The new values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,21 +87,42 @@ class Problem:
 
 
 class InvalidFileError(InvalidInputError):
-    """A file has invalid rows, so nothing was stored. The message lists all problems."""
+    """A file has invalid rows, so nothing was stored. The message groups repeated problems."""
 
     problems: Sequence[Problem] = ()
-    """The invalid values."""
+    """All invalid values."""
 
 
 def raise_problems(source: str, problems: list[Problem], warnings: list[str]) -> None:
     """Raise `InvalidFileError` if there are any problems. The message includes the warnings, which may explain them."""
     if problems:
         count = f"{len(problems):,} problem{'s' * (len(problems) > 1)}"
-        lines = [f"  {each.location}, column {each.column}: {each.message}" for each in problems]
+        lines = _group_problems(problems)
         lines += [f"  warning: {each}" for each in warnings]
         error = InvalidFileError("\n".join([f"{source} has {count}, so nothing was stored:", *lines]), field="path")
         error.problems = problems
         raise error
+
+
+def _group_problems(problems: list[Problem]) -> list[str]:
+    """Return one line for each group of problems that differ only in their values."""
+    groups = defaultdict[tuple[str, str], list[Problem]](list)
+    for problem in problems:
+        groups[problem.column, _VALUE.sub("", problem.message)].append(problem)
+    lines: list[str] = []
+    for group in [*groups.values()][:_MAX_GROUPS]:
+        shown = group if len(group) <= _EXAMPLES else group[:1]
+        lines += [f"  {problem.location}, column {problem.column}: {problem.message}" for problem in shown]
+        if len(group) > _EXAMPLES:
+            lines[-1] += f" ({len(group):,} times: {list_locations([problem.location for problem in group])})"
+    if len(groups) > _MAX_GROUPS:
+        lines.append(f"  and {len(groups) - _MAX_GROUPS:,} more kinds of problems; --json lists them all")
+    return lines
+
+
+def list_locations(locations: list[str]) -> str:
+    """Return the first few locations for a message."""
+    return ", ".join(locations[:_EXAMPLES]) + ", ..." * (len(locations) > _EXAMPLES)
 
 
 def unreadable(source: str, cause: str) -> InvalidInputError:

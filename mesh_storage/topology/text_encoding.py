@@ -15,7 +15,7 @@ _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
 )
 _BINARY = {
-    b"PK\x03\x04": "a workbook or a ZIP archive; save the sheet as CSV",
+    b"PK\x03\x04": "a workbook or a ZIP archive; pass --format xlsx, or save the sheet as CSV",
     b"\xd0\xcf\x11\xe0": "an Excel workbook; save the sheet as CSV",
     b"\x1f\x8b": "compressed with gzip; decompress it",
 }

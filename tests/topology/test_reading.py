@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from mesh_storage import InvalidInputError, topology
-from mesh_storage.topology.files import MAX_FILE_BYTES
+from mesh_storage.topology.limits import MAX_BYTES
 
 NODES = "name,ip_address,port,description\r\n007,10.0.0.1,8443,Zürich €\r\ngw-2,10.0.0.2,9000,\r\n"
 EXPECTED = [
@@ -90,7 +90,8 @@ def test_all_invalid_values_are_reported_with_line_and_column(tmp_path: Path) ->
         ("a.csv", b"source;target;cost\na;b;1,000\n", "ambiguous"),
         ("a.csv", b"source\ttarget\tbandwidth_mbps\na\tb\t10.000\n", "ambiguous"),
         ("a.graphml", GRAPH.replace('id="3"/', 'id="3"><graph><node id="4"/></graph></node').encode(), "nested graph"),
-        ("a.xlsx", b"", r"\.csv, \.json or \.graphml"),
+        ("a.xlsx", b"", "not a valid workbook"),
+        ("a.pdf", b"", r"\.csv, \.json or \.graphml"),
         ("a.json", b'{"nodes": [}', "not valid JSON"),
         ("a.json", b"[" * 100_000, "not valid JSON"),
         ("a.json", b'{"hosts": []}', "lists"),
@@ -112,8 +113,8 @@ def test_missing_and_oversized_files_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidInputError, match="No such file"):
         topology.read_file(tmp_path / "a.csv")
     with (tmp_path / "a.csv").open("wb") as sparse:
-        sparse.truncate(MAX_FILE_BYTES + 1)
-    with pytest.raises(InvalidInputError, match="256 MiB"):
+        sparse.truncate(MAX_BYTES["csv"] + 1)
+    with pytest.raises(InvalidInputError, match="64 MiB"):
         topology.read_file(tmp_path / "a.csv")
 
 

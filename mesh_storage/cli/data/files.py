@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import gc
 import sys
+import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -14,6 +15,7 @@ from mesh_storage.cli.data.display import counted, warn
 from mesh_storage.cli.data.editing import mesh_named
 from mesh_storage.cli.output import Answer, Exit, discard_output
 from mesh_storage.cli.progress import progress_bar
+from mesh_storage.topology.columns import SINGULAR, quoted
 from mesh_storage.topology.records import KINDS
 
 
@@ -28,22 +30,71 @@ def _fewer_garbage_collections() -> Generator[None]:
         gc.set_threshold(*thresholds)
 
 
+@contextmanager
+def _explain_memory_errors(remedy: str) -> Generator[None]:
+    try:
+        yield
+    except MemoryError as error:
+        traceback.clear_frames(error.__traceback__)  # Free the rows, so that the message can be printed.
+        raise MeshStorageError(f"the command ran out of memory; allow it more memory, or {remedy}") from None
+
+
+@_explain_memory_errors("import the file in parts")
 def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     """Run `import`."""
-    with _fewer_garbage_collections(), progress_bar("reading") as report:
-        result = topology.import_file(
-            storage, options.file, mesh=options.mesh, dry_run=options.dry_run, progress=report
-        )
+    try:
+        with _fewer_garbage_collections(), progress_bar("reading") as report:
+            result = topology.import_file(
+                storage,
+                options.files,
+                mesh=options.mesh,
+                dry_run=options.dry_run,
+                progress=report,
+                format=options.format,
+                columns=dict(options.column),
+                labels=dict(options.label),
+                strict=options.strict,
+                sheet=options.sheet,
+            )
+    except topology.InvalidFileError as error:
+        if not options.json:
+            raise
+        problems = [asdict(problem) for problem in error.problems]
+        return Exit.FAILED, {"error": type(error).__name__, "message": str(error), "problems": problems}, None
     warn(options, *result.warnings)
     fields = {"dry_run": options.dry_run} | asdict(result)
     lines = [
         "{kind}: {added:,} added, {changed:,} changed, {unchanged:,} unchanged".format(kind=kind, **counts)
         for kind in KINDS
         if any((counts := asdict(getattr(result, kind))).values())
-    ] or [f"{options.file} contains no rows"]
-    return Exit.OK, fields, "\n".join(lines + ["dry run: nothing was stored"] * options.dry_run)
+    ] or [f"{' + '.join(options.files)} contains no rows to import"]
+    if options.dry_run:
+        lines = [*_describe_changes(result), *lines, "dry run: nothing was stored"]
+    return Exit.OK, fields, "\n".join([*result.mappings, *lines])
 
 
+def _describe_changes(result: topology.Imported) -> list[str]:
+    lines: list[str] = []
+    for change in result.changes:
+        values = ", ".join(
+            f"{name} {_format_value(change.old[name]) + ' -> ' if change.old else ''}{_format_value(value)}"
+            for name, value in change.new.items()
+        )
+        action = f"{'change' if change.old else 'add'} {SINGULAR[change.kind]} {quoted(change.name)}"
+        lines.append(f"{action}: {values}" if values else action)
+    total = sum(counts.added + counts.changed for counts in (result.meshes, result.nodes, result.routes))
+    if total > len(lines):
+        lines.append(f"and {counted(total - len(lines), 'more change')}")
+    return lines
+
+
+def _format_value(value: object) -> str:
+    if value is None:
+        return "NULL"
+    return quoted(value) if isinstance(value, str) else str(value)
+
+
+@_explain_memory_errors("export one mesh at a time with --mesh")
 def export_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     """Run `export`."""
     if options.mesh is not None:

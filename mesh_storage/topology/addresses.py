@@ -1,0 +1,36 @@
+"""Find the address of a node in another tool's cell."""
+
+from __future__ import annotations
+
+import re
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, cast
+
+from mesh_storage.topology.tables import is_blank
+
+_PLACEHOLDERS = frozenset({"-", "--", "\u2013", "\u2014", "?", "n/a", "na", "none", "null", "unknown", "dhcp", "tbd"})
+_PREFIX_LENGTH = re.compile(r"/[\d.]+$")
+
+
+def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
+    """Return the IP address in a value that may have a prefix length, or None."""
+    try:
+        return ip_address(_PREFIX_LENGTH.sub("", str(value).strip()))
+    except ValueError:
+        return None
+
+
+def choose_address(cell: Any) -> Any:
+    """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
+    if isinstance(cell, list):
+        for item in cast("list[Any]", cell):
+            address = parse_address(item)
+            if isinstance(item, str) and not (address and address.is_link_local):
+                return choose_address(item)
+        return None
+    if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
+        return None
+    parts = re.findall(r"[^\s,;]+", str(cell))
+    if len(parts) > 1 and all(map(parse_address, parts)):
+        return choose_address(parts)
+    return str(cell).strip().partition("/")[0] if "/" in str(cell) and parse_address(cell) else cell

@@ -1,0 +1,163 @@
+"""Find the header and the rows in the cells of a CSV file or a worksheet."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.topology.addresses import parse_address
+from mesh_storage.topology.columns import column_of, decimal_mark_of, normalized, quoted
+from mesh_storage.topology.limits import check_row_count
+from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
+from mesh_storage.topology.synonyms import recognize
+from mesh_storage.topology.tables import EMPTY, Options, Row, Table, is_blank, sample_columns
+
+HEADER_LINES = 50
+"""The number of lines that are searched for the header."""
+Line = tuple[int, list[Any]]
+_DATA = re.compile(r"\s*(\d|STATUS_|\\N)")
+_JOINED = "if files were joined, pass them to the import as separate files"
+
+
+class Header(NamedTuple):
+    """A line that can be the header."""
+
+    known: int
+    """The number of recognized columns."""
+    line: int
+    kind: Kind
+    cells: list[str]
+    delimiter: str
+
+
+@lru_cache(maxsize=1024)
+def _find_column(kind: Kind, header: str) -> str | None:
+    match = recognize(kind, header)
+    return match[0] if match else None
+
+
+def parse_header(line: int, cells: list[Any], options: Options, delimiter: str = "") -> Header | None:
+    """Return a line as a header, if it has the columns that identify nodes or routes."""
+    texts = ["" if is_blank(cell) else str(cell).strip("\ufeff \t\r\n\xa0") for cell in cells]
+    chosen = {
+        name for name, header in options.columns.items() if header and normalized(header) in map(normalized, texts)
+    }
+    routes = {*chosen, *(_find_column("routes", text[:100]) for text in texts)} - {None}
+    nodes = {*chosen, *(_find_column("nodes", text[:100]) for text in texts)} - {None}
+    if {"source", "target"} <= routes and not {"name", "ip_address"} <= nodes:
+        return Header(len(routes), line, "routes", texts, delimiter)
+    # An id beside one end of a link belongs to an edge list whose other end was not recognized.
+    if nodes & {"name", "ip_address"} or ("id" in nodes and routes.isdisjoint({"source", "target"})):
+        return Header(len(nodes), line, "nodes", texts, delimiter)
+    return None
+
+
+def choose_header(candidates: list[Header]) -> Header:
+    """Return the first line with several known columns, or else with several cells, so that a title is skipped."""
+
+    def rank(header: Header) -> tuple[int, ...]:
+        has_data = any(map(parse_address, header.cells))
+        return not has_data, header.known > 1, any(header.cells[1:]), -header.line, header.known
+
+    return max(candidates, key=rank)
+
+
+def missing_header(source: str, first_line: str | None) -> InvalidInputError:
+    """Return the error for a file without a header."""
+    if first_line is None:
+        return unreadable(source, "the file is empty")
+    return unreadable(
+        source,
+        "no header has the required columns; nodes need name and ip_address, and routes need source and target, but "
+        f"the first line is {quoted(first_line)}; add a header, or name the columns as in --column name=HEADER",
+    )
+
+
+def check_title(file: Topology, header: Header, lines: list[Line], options: Options) -> None:
+    """Reject data in the lines above the header, and report that a title is skipped."""
+    filled = {number: cells for number, cells in lines if not all(map(is_blank, cells))}
+    for number, cells in filled.items():
+        if any(map(parse_address, cells)) or (number + 1 in filled and _is_header(cells, options)):
+            cause = f"line {number} starts a table above the header in line {header.line}; {_JOINED}"
+            raise unreadable(file.source, cause)
+    if filled:
+        file.warnings.append(f"the text above the header in line {header.line} is ignored")
+
+
+def _is_header(cells: list[Any], options: Options) -> bool:
+    """Return whether a line is almost certainly a header, with any delimiter."""
+    if any(_DATA.match(str(cell)) for cell in cells):
+        return False
+    texts = [cell for cell in cells if isinstance(cell, str)]
+    if len(texts) == 1:
+        texts = re.split(r"[,;\t|]", texts[0], maxsplit=100)
+    header = parse_header(0, texts, options)
+    names = {"name", "nodename", "hostname", "devicename", "ipaddress"}
+    return header is not None and (header.known > 1 or not names.isdisjoint(map(normalized, texts)))
+
+
+def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[Line]], options: Options) -> Table:
+    """Return the table below a header. `read_lines` is called twice, so that the rows need not stay in memory."""
+    if {"name", "ipaddress", "source", "target"} <= {*map(normalized, header.cells)} and "name" not in options.columns:
+        raise unreadable(
+            source,
+            f"line {header.line} has the columns of both nodes (name, ip_address) and routes (source, target); use a "
+            "separate file for each, or pass --column name=name to read the nodes",
+        )
+    names = _name_columns(source, header, options)
+    numeric = [name for name in names.values() if (column := column_of(header.kind, name)) and column.is_numeric]
+    marks: set[str | None] = set()
+
+    def scan_rows() -> Iterator[Row | Problem]:
+        for count, row in enumerate(_read_rows(header, names, read_lines()), 1):
+            check_row_count(source, count)
+            if isinstance(row, Row):
+                if _is_header([*row.cells.values()], options):
+                    raise unreadable(source, f"{row.location} is a second header with other columns; {_JOINED}")
+                marks.update(decimal_mark_of(cell) for name in numeric if isinstance(cell := row.cells[name], str))
+            yield row
+
+    samples = {name: list[Any]() for name in names.values()} | sample_columns(scan_rows())
+    marks.discard(None)
+    # Spreadsheets use semicolons if the decimal mark is a comma. Tabs do not reveal the decimal mark.
+    mark = str(*marks) if len(marks) == 1 else {",": ".", ";": ","}.get(header.delimiter, "")
+    return Table(header.kind, samples, _read_rows(header, names, read_lines()), mark)
+
+
+def _name_columns(source: str, header: Header, options: Options) -> dict[int, str]:
+    """Return a unique header for each position that has one."""
+    names: dict[int, str] = {}
+    counts = Counter[str]()
+    for position, cell in enumerate(header.cells):
+        if not cell:
+            continue
+        counts[cell] += 1
+        names[position] = cell if counts[cell] == 1 else f"{cell} ({counts[cell]})"
+        if counts[cell] > 1 and (name := _find_column(header.kind, cell)) and name not in options.columns:
+            raise unreadable(
+                source,
+                f"the header in line {header.line} has two columns for {name}; choose one with "
+                f"--column {name}={quoted(cell)} or --column {name}={quoted(names[position])}",
+            )
+    return names
+
+
+def _read_rows(header: Header, names: dict[int, str], lines: Iterable[Line]) -> Iterator[Row | Problem]:
+    """Yield the rows, without empty rows and repetitions of the header."""
+    width = len(header.cells)
+    words = {position: normalized(header.cells[position]) for position in names}
+    for number, values in lines:
+        cells = values + [EMPTY] * (width - len(values))
+        if header.delimiter and any(cell is not EMPTY for cell in cells[width:]):
+            message = (
+                f"the row has more cells than the header; put a value that contains {header.delimiter!r} in quotes"
+            )
+            yield Problem(f"line {number}", str(width + 1), f"{message}, or {_JOINED}")
+        elif any(cell is not EMPTY for cell in cells) and any(
+            normalized(str(cells[position])) != word for position, word in words.items()
+        ):
+            yield Row(f"line {number}", {name: cells[position] for position, name in names.items()})

@@ -1,0 +1,77 @@
+"""The raw rows that the readers of all formats produce, and the options for interpreting them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
+
+from mesh_storage.topology.records import Kind, Problem
+
+T = TypeVar("T")
+EMPTY = object()
+"""Stands for an empty cell."""
+SAMPLE_SIZE = 200
+"""The number of values by which a column is recognized."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """The caller's choices. See `import_file`."""
+
+    format: str | None = None
+    columns: Mapping[str, str] = field(default_factory=dict[str, str])
+    labels: Mapping[str, str] = field(default_factory=dict[str, str])
+    strict: bool | None = None
+    sheet: str | None = None
+
+
+class Row(NamedTuple):
+    """One row, item or element of a file."""
+
+    location: str
+    cells: dict[str, Any]
+    """The values by header."""
+    id: str | None = None
+    """The id that the file's structure gives a node."""
+    bidirectional: bool | None = None
+    """The direction that the file's structure gives a link."""
+
+
+@dataclass
+class Table:
+    """The rows of one kind in a file."""
+
+    kind: Kind
+    samples: dict[str, list[Any]]
+    """The first values that are not blank, for each header."""
+    rows: Iterable[Row | Problem]
+    decimal_mark: str = "."
+    is_foreign: bool = False
+    """Whether the file's structure shows that another tool wrote it."""
+    is_graph: bool = False
+    """Whether the file declares all nodes that its links may refer to."""
+    is_graphml: bool = False
+
+
+def is_blank(value: Any) -> bool:
+    """Return whether a cell has no value."""
+    return value is EMPTY or value is None or value == [] or (isinstance(value, str) and not value.strip())
+
+
+def sample_columns(rows: Iterable[Row | Problem]) -> dict[str, list[Any]]:
+    """Return the headers of the rows, each with its first values."""
+    samples: dict[str, list[Any]] = {}
+    for row in rows:
+        for header, value in row.cells.items() if isinstance(row, Row) else ():
+            values = samples.setdefault(header, [])
+            if len(values) < SAMPLE_SIZE and not is_blank(value):
+                values.append(value)
+    return samples
+
+
+def drain(items: list[T]) -> Iterator[T]:
+    """Yield and remove the items of a list, so that their memory can be reused."""
+    items.reverse()
+    while items:
+        yield items.pop()

@@ -1,0 +1,201 @@
+"""The files of other tools import without options, and importing them again changes nothing."""
+
+from __future__ import annotations
+
+import json
+import zipfile
+
+import openpyxl
+import pytest
+
+from mesh_storage import InvalidInputError, Node, topology
+from mesh_storage.topology import Counts
+from mesh_storage.topology.limits import MAX_BYTES
+from tests.support import reusable_database
+from tests.support.helpers import at_once
+
+mesh_storage_url = reusable_database.mesh_storage_url
+
+NODES = "name,ip_address\na,10.0.0.1\nb,10.0.0.2\n"
+TWO = '<node id="a"/><node id="b"/>'
+
+
+@pytest.fixture
+def load(mesh_storage, tmp_path):
+    """Return a function that imports texts twice, and returns the first result."""
+
+    def run(*contents, **options):
+        paths = []
+        for number, content in enumerate(contents):
+            text = content if isinstance(content, str) else json.dumps(content)
+            suffix = {"{": "json", "[": "json", "<": "graphml"}.get(text[0], "csv")
+            paths.append(tmp_path / f"{number}.{suffix}")
+            paths[-1].write_text(text, encoding="utf-8")
+        first, second = (topology.import_file(mesh_storage, paths, **options) for _ in range(2))
+        assert second.changes == ()
+        return first
+
+    return run
+
+
+def addresses(storage):
+    return {node.name: node.ip_address for node in storage.nodes.list()}
+
+
+def links(storage):
+    names = {node.id: node.name for node in storage.nodes.list()}
+    return [
+        (names[route.source_node_id], names[route.target_node_id], route.bidirectional)
+        for route in storage.routes.list()
+    ]
+
+
+def graphml(body):
+    return (
+        f'<graphml xmlns:y="http://www.yworks.com/xml/graphml"><graph edgedefault="directed">{body}</graph></graphml>'
+    )
+
+
+def yed_line(source, target):
+    arrows = f'<y:Arrows source="{source}" target="{target}"/>'
+    return graphml(f'{TWO}<edge source="a" target="b"><data key="line">{arrows}</data></edge>')
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ("Name,Site,IP Address\na,x,10.0.0.1/24\nb,x,\nb,y,\n,z,\n", {"a": "10.0.0.1", "b": "b", "b (2)": "b (2)"}),
+        ("name,ip_address\na,10.0.0.1/24\n", {"a": "10.0.0.1/24"}),
+        ("Host,Name,IP,Status\nx,a,10.0.0.1,0\n", {"a": "10.0.0.1"}),
+        ("ip,hostname,device\n10.0.0.1,,x\n", {"10.0.0.1": "10.0.0.1"}),
+        ("Device,Address,gateway_ip\na,1 Main Street,10.0.0.1\n", {"a": "a"}),
+        ("hostname,host\na,10.0.0.1\n", {"a": "10.0.0.1"}),
+        ("Device,IPv4,IPv6\na,,2001:db8::1/64\n", {"a": "2001:db8::1"}),
+        (NODES + "\ufeffName,IP Address\n", {"a": "10.0.0.1", "b": "10.0.0.2"}),
+        ({"devices": [{"name": "a", "hostname": "x", "addresses": ["fe80::1", "10.0.0.1"]}]}, {"a": "10.0.0.1"}),
+        ({"results": [{"name": "a", "primary_ip": {"address": "10.0.0.1/8"}}]}, {"a": "10.0.0.1"}),
+        ({"nodes": [{"id": "10.0.0.1", "label": "a"}, {"id": "b"}], "links": []}, {"a": "10.0.0.1", "b": "b"}),
+        (graphml('<node id="1"><data key="Name">a</data><data key="labels">:Router</data></node>'), {"a": "a"}),
+        (graphml('<node id="1"><data key="s"><y:NodeLabel>a\nb</y:NodeLabel></data></node>'), {"a b": "a b"}),
+        (graphml(f'<node id="g" yfiles.foldertype="folder"><graph>{TWO}</graph></node>'), {"a": "a", "b": "b"}),
+    ],
+)
+def test_import_finds_names_and_addresses(load, mesh_storage, content, expected):
+    load(content)
+    assert addresses(mesh_storage) == expected
+    assert not any(node.labels for node in mesh_storage.nodes.list())
+
+
+@pytest.mark.parametrize(
+    ("contents", "expected"),
+    [
+        (["Source,Target,Type\n1,2,Undirected\n1,3,Directed\n", "Id,Label\n1,a\n2,b\n"], ("a", "b", True)),
+        ([NODES, "Device,OS\na,x\n", "side_a_device,side_b_device\na,b\na,\n"], ("a", "b", True)),
+        (
+            [{"nodes": [{"name": "a"}, {"name": "b"}], "links": [{"source": 1, "target": 0, "cost": 1.5}]}],
+            ("b", "a", True),
+        ),
+        ([{"directed": True, "nodes": [{"id": 1}, {"id": 0}], "edges": [{"from": 1, "to": 0}]}], ("1", "0", False)),
+        ([yed_line("none", "none")], ("a", "b", True)),
+        ([yed_line("standard", "none")], ("b", "a", False)),
+        (
+            [graphml(TWO + '<edge source="a" target="b" directed="false"/><edge source="a" target="c"/>')],
+            ("a", "b", True),
+        ),
+    ],
+)
+def test_import_finds_the_ends_and_direction_of_links(load, mesh_storage, contents, expected):
+    load(*contents)
+    assert (links(mesh_storage), mesh_storage.nodes.count()) == ([expected], 2)
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "message"),
+    [
+        ("name,ip_adress,site\na,10.0.0.1,x\n", {}, "nearest known column is 'ip_address'"),
+        ("nmae,ip_address,site\na,10.0.0.1,x\n", {}, "nearest known column is 'name'"),
+        ("name,port\na,1\n", {}, "--lenient"),
+        ("Device,Site\na,x\n", {"strict": True}, "required for a new node"),
+        (graphml(TWO + '<edge source="a" target="c"/>'), {"strict": True}, "no node 'c'"),
+        ("Device,lan_ip,wan_ip\na,10.0.0.1,10.0.0.2\n", {}, "--column ip_address=HEADER"),
+        (NODES, {"labels": {"site": "Site"}}, "no column 'Site'"),
+        (NODES, {"columns": {"nam": "name"}}, "no column 'nam'"),
+        (NODES + "ip_address,name\n10.0.0.3,c\n", {}, "separate files"),
+        (NODES + "name,ip_address,port\nc,10.0.0.3,1\n", {}, "separate files"),
+        (NODES + "source,target\na,b\n", {}, "separate files"),
+        ("Host,IP\na,10.0.0.1\nHost;IP\nc;10.0.0.3\n", {}, "separate files"),
+        ("name\nc\n" + NODES, {}, "separate files"),
+    ],
+)
+def test_import_rejects_a_doubtful_file_with_a_remedy(load, mesh_storage, content, options, message):
+    with pytest.raises(InvalidInputError, match=message):
+        load(content, **options)
+    assert addresses(mesh_storage) == {}
+
+
+def test_missing_address_keeps_the_stored_address(load):
+    load(NODES)
+    assert load("name,ip_address\na,\n", strict=False).nodes == Counts(0, 0, 1)
+
+
+def test_suffixes_survive_reordering(load):
+    load("Host,IP\na,10.0.0.1\na,10.0.0.2\n")
+    assert load("Host,IP\na,10.0.0.3\na,10.0.0.2\na,10.0.0.1\n").nodes == Counts(1, 0, 2)
+
+
+def test_bidirectional_route_matches_from_its_other_end_and_keeps_null(load, mesh_storage):
+    load(NODES, "source,target,bidirectional,latency_ms\na,b,true,\\N\n")
+    assert load("source,target,cost\nb,a,7\n").routes == Counts(0, 1, 0)
+    assert (links(mesh_storage), mesh_storage.routes.first().latency_ms) == ([("a", "b", True)], None)
+    assert load("source,target,bidirectional\nb,a,false\n").routes == Counts(1, 0, 0)
+
+
+@pytest.mark.parametrize("file_format", ["csv", "json", "graphml"])
+def test_labels_survive_an_export(load, mesh_storage, file_format):
+    labels = {"example.com/a": 'x;=1,"ü"\n<&', "empty": ""}
+    node = mesh_storage.nodes.add(Node(name="a", ip_address="a", labels=labels))
+    text = topology.export_text(mesh_storage, format=file_format).text
+    mesh_storage.nodes.label(node.id, {"example.com/a": None, "empty": None, "other": "x"})
+    assert load(text).warnings == ()
+    assert mesh_storage.nodes.get(node.id).labels == labels
+
+
+def test_import_keeps_what_a_service_writes_after_planning(load, mesh_storage, tmp_path):
+    load(NODES)
+    node_id = mesh_storage.nodes.get_by_name("a").id
+
+    def write_as_service():
+        mesh_storage.nodes.update_many(Node.id == node_id, values={"port": 1})
+        mesh_storage.nodes.label(node_id, {"role": "gateway"})
+
+    def after_chunk(_kind, done, total):
+        if done < total:
+            at_once(1, write_as_service)
+
+    (tmp_path / "a.csv").write_text("Host,OS,Site\na,bsd,ams\nc,bsd,\n")
+    topology.import_file(mesh_storage, tmp_path / "a.csv", labels={"site": "Site"}, progress=after_chunk)
+    node = mesh_storage.nodes.get(node_id)
+    assert (node.port, node.platform, node.labels) == (1, "bsd", {"role": "gateway", "site": "ams"})
+
+
+def test_workbook_supplies_nodes_and_links(mesh_storage, tmp_path):
+    workbook = openpyxl.Workbook()
+    for title, rows in {
+        "links": [["source", "target", "latency_ms"], [1, 2, 1.125]],
+        "VLANs": [["Name", "VLAN"], ["guests", 7]],
+        "Geräte": [["Inventory"], [], ["id", "Host Name", "ip"], [1, "a", "10.0.0.1"], [2.0, "b", " "]],
+    }.items():
+        sheet = workbook.create_sheet(title)
+        for row in rows:
+            sheet.append(row)
+    workbook.save(tmp_path / "a.xlsx")
+    assert "'VLANs'" in topology.import_file(mesh_storage, tmp_path / "a.xlsx").warnings[0]
+    assert (addresses(mesh_storage), links(mesh_storage)) == ({"a": "10.0.0.1", "b": "b"}, [("a", "b", False)])
+    assert topology.read_file(tmp_path / "a.xlsx", sheet="VLANs").nodes[0].values == {"name": "guests"}
+
+
+def test_workbook_is_limited_by_its_unpacked_size(tmp_path):
+    with zipfile.ZipFile(tmp_path / "a.xlsx", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("xl/sharedStrings.xml", bytes(MAX_BYTES["xlsx"] + 1))
+    with pytest.raises(InvalidInputError, match="unpacked workbook is larger"):
+        topology.read_file(tmp_path / "a.xlsx")
