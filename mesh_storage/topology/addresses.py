@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, cast
+from typing import Any
 
 from mesh_storage.topology.tables import is_blank
 
@@ -22,8 +22,8 @@ def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
 
 def choose_address(cell: Any) -> Any:
     """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
-    if isinstance(cell, list):
-        for item in cast("list[Any]", cell):
+    if issubclass(cell.__class__, list):
+        for item in cell:
             address = parse_address(item)
             if isinstance(item, str) and not (address and address.is_link_local):
                 return choose_address(item)

@@ -54,6 +54,7 @@ class ColumnMapping:
         self.ignored = self._list_unused()
         own = {*self._misspelled, *(["label"] if table.is_graphml else [])}
         is_foreign = table.is_foreign or any(not column_of(table.kind, name) for name in table.samples.keys() - own)
+        is_foreign |= "name" not in self.headers and self.headers.get("ip_address", "ip_address") != "ip_address"
         may_adjust = options.strict is None and _REQUIRED.isdisjoint(self._misspelled.values())
         self.is_lenient = options.strict is False or (may_adjust and is_foreign)
         self.completes_nodes = self.is_lenient or (may_adjust and table.is_graphml)

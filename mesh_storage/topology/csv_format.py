@@ -19,7 +19,7 @@ from mesh_storage.topology.tables import EMPTY, Options, Table
 _DELIMITERS = ",;\t|"
 _SEPARATOR_LINE = re.compile(r'"?sep=([^\r\n" ])"?[,;\t]*\s*', re.IGNORECASE)
 _MAX_HEADER_LENGTH = 20_000
-_COMMENT = re.compile(r"\ufeff?(sep=.?$|# )", re.IGNORECASE)
+_COMMENT = re.compile(r"\ufeff?(sep=.?$|# |```$)", re.IGNORECASE)
 _NULL = "\\N"
 _FORMULA_STARTS = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 _INNER_FORMULA = r"""(?<=[;\t\r\n]){}(?=['" ]*[=+@-])"""

@@ -15,7 +15,7 @@ from mesh_storage.topology import json_format
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.graphml_writer import MESHES, NULLS
 from mesh_storage.topology.limits import check_row_count
-from mesh_storage.topology.records import Kind, Topology, unreadable
+from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
 from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
 
 _MAX_DEPTH = 200
@@ -53,7 +53,7 @@ def read(chunks: Iterable[bytes], file: Topology) -> Iterator[Table]:
 
 class _GraphParser:
     def __init__(self, source: str) -> None:
-        self.rows: dict[Kind, list[Row]] = {"nodes": [], "routes": []}
+        self.rows: dict[Kind, list[Row | Problem]] = {"nodes": [], "routes": []}
         self.meshes: Any = None
         self.frame_count = 0
         self._source = source

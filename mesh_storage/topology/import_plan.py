@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -13,14 +14,14 @@ import sqlalchemy as sa
 
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.base import new_id, new_ids
+from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.tables.labels import MAX_LABELS
 from mesh_storage.topology.columns import ATTRIBUTES, count_rows, list_examples, quoted
 from mesh_storage.topology.records import KINDS, Kind, Problem, Record, RowChange, Topology
 from mesh_storage.topology.repeated_names import match_suffixes
 from mesh_storage.topology.route_matching import pair_routes
 
-CHUNK_SIZE = 5000
+CHUNK_SIZE = 2000
 Values = dict[str, Any]
 _ANY_MESH = object()
 _PREVIEW_ROWS = 10
@@ -34,6 +35,16 @@ class Update(NamedTuple):
     values: Values
     labels: dict[str, str | None] | None
     """The labels to set. None removes a label."""
+
+
+class _Link(NamedTuple):
+    source_id: str
+    target_id: str
+    record: Record
+
+    def build_values(self) -> Values:
+        values = {name: value for name, value in self.record.values.items() if name in ATTRIBUTES["routes"]}
+        return {**values, "source_node_id": self.source_id, "target_node_id": self.target_id}
 
 
 def merge_labels(labels: dict[str, str], changes: dict[str, str | None] | None) -> dict[str, str]:
@@ -110,14 +121,20 @@ class ImportPlan:
         names.update(each.values[end] for each in topology.routes for end in ("source", "target"))
         for part in chunks(names):
             for node in self._uow.nodes.list(is_among(Node.name, part)):
-                self._nodes[node.name][node.mesh_id] = _values("nodes", node, "mesh_id") | {
-                    "labels": dict(node.mesh_labels)
-                }
+                if self._mesh is not None and node.mesh_id != self._mesh_ids[self._mesh]:
+                    self._nodes[node.name][node.mesh_id] = {}  # It matters only that another mesh has the name.
+                    continue
+                values = _values("nodes", node, "mesh_id")
+                values["labels"] = dict(node.mesh_labels)
+                self._nodes[node.name][values["mesh_id"]] = values
                 self._stored_ids.add(node.id)
 
     def _find_stored_address(self, record: Record) -> str | None:
         matches = self._matches(record.values["name"], self._mesh_of(record.values.get("mesh", _ANY_MESH)))
         return matches[0]["ip_address"] if matches else None
+
+    def _final_name(self, mesh: str | None, name: str) -> str:
+        return self._renamed.get((mesh, name), name)
 
     def _apply_labels(self, record: Record, values: Values, matches: list[Values]) -> None:
         if record.labels:
@@ -131,7 +148,7 @@ class ImportPlan:
         repeated, preferred, in_a_mesh = list[str](), list[str](), list[str]()
         for record in topology.nodes:
             values = dict(record.values)
-            values["name"] = self._renamed.get((values.get("mesh"), values["name"]), values["name"])
+            values["name"] = self._final_name(values.get("mesh"), values["name"])
             name, mesh = values["name"], self._mesh_of(values.pop("mesh", _ANY_MESH))
             matches = self._matches(name, mesh)
             self._apply_labels(record, values, matches)
@@ -195,7 +212,7 @@ class ImportPlan:
 
     def _end_id(self, record: Record, end: str) -> str | None:
         name, mesh = record.values[end], self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
-        name = self._renamed.get((record.values.get(f"{end}_mesh"), name), name)
+        name = self._final_name(record.values.get(f"{end}_mesh"), name)
         matches = (self._in_file.get(name) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if len(matches) == 1:
             self._names[matches[0]["id"]] = name
@@ -211,9 +228,9 @@ class ImportPlan:
             )
         return None
 
-    def _resolve_routes(self) -> dict[tuple[str, ...], list[Values]]:
+    def _resolve_routes(self) -> dict[tuple[str, ...], list[_Link]]:
         """Return the file's routes by the sorted ids of their ends."""
-        wanted = defaultdict[tuple[str, ...], list[Values]](list)
+        wanted = defaultdict[tuple[str, ...], list[_Link]](list)
         skipped = 0
         for record in self._topology.routes:
             source, target = self._end_id(record, "source"), self._end_id(record, "target")
@@ -222,19 +239,20 @@ class ImportPlan:
             elif source == target:
                 self._problem(record, "target", "the route leads from a node to itself")
             else:
-                values = {name: value for name, value in record.values.items() if name in ATTRIBUTES["routes"]}
-                values.update(source_node_id=source, target_node_id=target)
-                wanted[tuple(sorted((source, target)))].append(values)
+                wanted[tuple(sorted((source, target)))].append(_Link(source, target, record))
         problem = f"skipped {count_rows(skipped, 'routes')} to undeclared nodes"
         self._warn([*dict.fromkeys(self._unknown_ends)], problem, "pass the file of the nodes to the same import")
         return wanted
 
     def _plan_routes(self) -> None:
         wanted = self._resolve_routes()
+        self._nodes.clear()  # The routes reuse this memory.
+        self._in_file.clear()
         for pairs in chunks([*wanted]):
             stored = self._read_routes([pair for pair in pairs if self._stored_ids.issuperset(pair)])
             for pair in pairs:
-                for values, match in pair_routes(wanted.pop(pair), stored.get(pair, [])):
+                routes = [link.build_values() for link in wanted.pop(pair)]
+                for values, match in pair_routes(routes, stored.get(pair, [])):
                     if match is None:
                         self._add("routes", values)
                     else:
@@ -287,7 +305,11 @@ def is_among(attribute: Any, values: list[str]) -> Any:
 
 
 def _values(kind: Kind, entity: object, *more: str) -> Values:
-    return {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], *more)}
+    values = {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], *more)}
+    for name in ("status", "platform", "version", "mesh_id"):  # Most rows repeat these values.
+        if values.get(name):
+            values[name] = sys.intern(values[name])
+    return values
 
 
 def _unnest(values: list[str]) -> Any:

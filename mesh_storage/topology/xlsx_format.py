@@ -33,7 +33,7 @@ def read(data: bytes, file: Topology, options: Options, budget: SizeBudget) -> I
         if any(candidates):
             headers[title] = grids.choose_header([*filter(None, candidates)])
     if not headers:
-        first: list[Any] = next((lines[0][1] for lines in sheets.values()), [])
+        first = next((lines[0][1] for lines in sheets.values()), list[Any]())
         raise grids.missing_header(file.source, ",".join(str(cell) for cell in first if cell is not EMPTY) or None)
     ranked = sorted(headers, key=lambda title: (title.lower() not in _USUAL_TITLES, -headers[title].known))
     best = {headers[title].kind: {*headers[title].cells, ""} for title in reversed(ranked)}
