@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from mesh_storage.topology.column_mapping import ColumnMapping
-from mesh_storage.topology.columns import count_rows, list_examples, quoted
+from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, quoted
 from mesh_storage.topology.limits import check_row_count
 from mesh_storage.topology.records import ENDS, Kind, Problem, Record, Topology, list_locations, unreadable
 from mesh_storage.topology.repeated_names import add_suffixes
@@ -71,6 +71,8 @@ class Collector:
                 continue
             record, problems = converter.convert(row)
             record.location += place
+            if table.is_graphml and self._options.keeps_extra:
+                record.extra = {name: value for name, value in row.cells.items() if name not in COLUMNS[table.kind]}
             if table.kind == "nodes" and (node_id := converter.read_id(row)) is not None:
                 _register(self._ids[source], node_id, record)
                 record.id = None if table.is_graphml else node_id

@@ -58,7 +58,7 @@ def read_file(
         InvalidInputError: The file is missing, too large, malformed or ambiguous. The message names the cause.
         ConfigurationError: The file is a workbook, and the extra `xlsx` is not installed.
     """
-    collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet))
+    collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet, keeps_extra=True))
     raise_problems(collector.topology.source, collector.problems, collector.topology.warnings)
     return collector.topology
 

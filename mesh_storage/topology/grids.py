@@ -81,14 +81,14 @@ def check_title(file: Topology, header: Header, lines: list[Line], options: Opti
     """Reject data in the lines above the header, and report that a title is skipped."""
     filled = {number: cells for number, cells in lines if not all(map(is_blank, cells))}
     for number, cells in filled.items():
-        if any(map(parse_address, cells)) or (number + 1 in filled and _is_header(cells, options)):
+        if any(map(parse_address, cells)) or (number + 1 in filled and _is_header(cells, header, options)):
             cause = f"line {number} starts a table above the header in line {header.line}; {_JOINED}"
             raise unreadable(file.source, cause)
     if filled:
         file.warnings.append(f"the text above the header in line {header.line} is ignored")
 
 
-def _is_header(cells: list[Any], options: Options) -> bool:
+def _is_header(cells: list[Any], actual: Header, options: Options) -> bool:
     """Return whether a line is almost certainly a header, with any delimiter."""
     if any(_DATA.match(str(cell)) for cell in cells):
         return False
@@ -96,8 +96,11 @@ def _is_header(cells: list[Any], options: Options) -> bool:
     if len(texts) == 1:
         texts = re.split(r"[,;\t|]", texts[0], maxsplit=100)
     header = parse_header(0, texts, options)
-    names = {"name", "nodename", "hostname", "devicename", "ipaddress"}
-    return header is not None and (header.known > 1 or not names.isdisjoint(map(normalized, texts)))
+    if header is None:
+        return False
+    # A single word such as "Name" can also be a value, unless it starts the line or the actual header has it too.
+    words = {*map(normalized, texts)} & {*map(normalized, [texts[0], *actual.cells])}
+    return header.known > 1 or not words.isdisjoint({"name", "nodename", "hostname", "devicename", "ipaddress"})
 
 
 def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[Line]], options: Options) -> Table:
@@ -116,7 +119,7 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
         for count, row in enumerate(_read_rows(header, names, read_lines()), 1):
             check_row_count(source, count)
             if isinstance(row, Row):
-                if _is_header([*row.cells.values()], options):
+                if _is_header([*row.cells.values()], header, options):
                     raise unreadable(source, f"{row.location} is a second header with other columns; {_JOINED}")
                 marks.update(decimal_mark_of(cell) for name in numeric if isinstance(cell := row.cells[name], str))
             yield row

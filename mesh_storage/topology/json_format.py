@@ -19,7 +19,17 @@ _LISTS: dict[Kind, tuple[str, ...]] = {
     "nodes": ("nodes", "devices", "vertices", "hosts", "machines", "results", "result"),
     "routes": ("routes", "links", "edges", "connections"),
 }
-_WRAPPERS = ("data", "properties", "attributes", "nodeinfo", "network", "elements", "graph", "topology")
+_WRAPPERS = (
+    "data",
+    "properties",
+    "attributes",
+    "nodeinfo",
+    "network",
+    "elements",
+    "graph",
+    "topology",
+    "zabbix_export",
+)
 """The keys of objects whose members are read as members of the enclosing object."""
 
 
@@ -51,7 +61,10 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
     if issubclass(document.__class__, list):
         header = parse_header(0, [*_as_object(document[0])], options) if document else None
         return {header.kind if header else "nodes": document}
-    return _unwrap(_as_object(document))
+    members = _as_object(document)
+    if {"Self", "Peer"} <= members.keys():  # `tailscale status --json` lists its own device separately.
+        return {"devices": [members["Self"], *_as_object(members["Peer"]).values()]}
+    return _unwrap(members)
 
 
 def _find_lists(document: dict[str, Any], source: str) -> dict[Kind, str]:
@@ -97,6 +110,9 @@ def _read_rows(key: str, items: Any, *, bidirectional: bool | None) -> Iterator[
             if header != "labels" and (related := _as_object(value)):  # REST APIs nest a related object.
                 names = ("id", "name") if header in ENDS else ("address", "value", "name")
                 cells[header] = next((related[name] for name in names if name in related), value)
+        if _has_objects(interfaces := cells.get("interfaces", ())):
+            addresses = [address for interface in interfaces if (address := _as_object(interface).get("ip"))]
+            cells.update({"interfaces.ip": addresses} if addresses else {})
         yield Row(location, cells, item_id, bidirectional)
 
 

@@ -42,8 +42,6 @@ class RowConverter:
         kind = self._table.kind
         record = Record(row.location, {})
         record.is_lenient = self._mapping.completes_nodes if kind == "nodes" else self._mapping.is_lenient
-        if self._table.is_graphml:
-            record.extra = {header: value for header, value in row.cells.items() if header not in self._columns}
         cells = self._select_cells(row)
         for name in ("source", "target") if kind == "routes" else ("name",):
             cells.setdefault(name, EMPTY)
@@ -102,6 +100,7 @@ class RowConverter:
             cells["name"] = str(names[0]).strip()
         elif self._table.is_graphml:
             cells["name"] = row.id
+            self.adjustments["used the id as the name of {rows} without a name"].append(row.location)
         elif self._mapping.completes_nodes:
             node_id = self.read_id(row)
             is_named_by_id = node_id and "name" not in self._headers and not node_id.isdecimal()

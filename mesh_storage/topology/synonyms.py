@@ -30,6 +30,7 @@ SYNONYMS: dict[Kind, dict[str, tuple[str, ...]]] = {
             "addresses ipaddresses ips tailscaleips",
             "ipv4 ipv4address primaryip4 primaryipv4",
             "ipv6 ipv6address primaryip6 primaryipv6",
+            "interfacesip",
         ),
         "id": ("id", "nodeid"),
         "description": ("notes",),

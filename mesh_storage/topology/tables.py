@@ -24,6 +24,8 @@ class Options:
     labels: Mapping[str, str] = field(default_factory=dict[str, str])
     strict: bool | None = None
     sheet: str | None = None
+    keeps_extra: bool = False
+    """Whether to fill in `Record.extra`, which an import does not need."""
 
 
 class Row(NamedTuple):
