@@ -53,7 +53,8 @@ def _find_header(file: Topology, lines: list[str], options: Options) -> grids.He
                     found.append(candidate)
                     starts.append(skipped)
     if not found:
-        raise grids.missing_header(file.source, next(filter(None, map(str.strip, lines[bool(declared) :])), None))
+        first = next((line.strip() for line in lines[bool(declared) :] if line.strip()), None)
+        raise grids.missing_header(file.source, first)
     header = grids.choose_header(found)
     above = [re.split(f'[{_DELIMITERS}"]', line) for line in lines[: starts[found.index(header)]]]
     grids.check_title(file, header, [*enumerate(above, 1)][bool(declared) :], options)
