@@ -12,7 +12,7 @@ Parser = argparse.ArgumentParser
 AddCommand = Callable[[str, str], Parser]
 
 _STATUS_HELP = "status, such as STATUS_CONNECTED, or connected for short"
-_SELECTOR_HELP = "the nodes whose labels match, such as 'site in (ams,fra),role=gateway'"
+_SELECTOR_HELP = "the nodes whose labels match, such as 'site in (ams,fra),role=gateway'; all must match if repeated"
 MESH_OPTIONS = {
     "description": "free-text description",
     "status": _STATUS_HELP,
@@ -106,7 +106,7 @@ def _nodes(add: AddCommand) -> None:
     listing.add_argument(
         "--search", metavar="TEXT", help="list only nodes whose name or address contains TEXT, ignoring case"
     )
-    listing.add_argument("--selector", help=f"list only {_SELECTOR_HELP}")
+    listing.add_argument("--selector", action="append", help=f"list only {_SELECTOR_HELP}")
     listing.add_argument("--lost", action="store_true", help="list only nodes that a service has marked as lost")
     _limit(listing)
     show, new = add("show", "show a node with its state, routes and backlog"), add("add", "add a node")
@@ -186,7 +186,7 @@ def _queue(add: AddCommand) -> None:
     send.add_argument("text", metavar="TEXT", help="content of the message")
     targets = send.add_mutually_exclusive_group(required=True)
     targets.add_argument("--to", action="append", metavar="NODE", help="name or id of a node; may be repeated")
-    targets.add_argument("--selector", help=f"send to {_SELECTOR_HELP}")
+    targets.add_argument("--selector", action="append", help=f"send to {_SELECTOR_HELP}")
     send.add_argument("--mesh", metavar="NAME", help="consider only the nodes of this mesh")
     send.add_argument("-y", "--yes", action="store_true", help="do not ask before sending to several nodes")
 

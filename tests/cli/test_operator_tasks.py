@@ -20,7 +20,13 @@ def test_nodes_are_labeled_and_found_by_selector_or_address(call):
     assert call("nodes", "label", "a", "old-", "--json")[1]["labels"] == {"site": "ams", "note": "x=y-"}
     assert "site=ams" in call("nodes", "show", "a")[1]
     assert "KEY=VALUE" in call("nodes", "label", "a", "site")[2]
-    filters = {"--selector site=ams": "a", "--selector !site": "bc", "--search 0.0.2": "b", "--search %": ""}
+    filters = {
+        "--selector site=ams": "a",
+        "--selector !site": "bc",
+        "--search 0.0.2": "b",
+        "--search %": "",
+        "--selector site --selector !old": "a",
+    }
     assert {option: "".join(listed(call, f"nodes list {option}")) for option in filters} == filters
 
 

@@ -67,7 +67,7 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         criteria.append(
             or_(*(column.collate("default").icontains(options.search, autoescape=True) for column in searched))
         )
-    items = _items(storage, *criteria, mesh_id=mesh_id, status=status, selector=options.selector)
+    items = _items(storage, *criteria, mesh_id=mesh_id, status=status, selector=",".join(options.selector or ()))
     if options.lost:
         return listing(options, "lost nodes", (item for item in items if item["lost"]), _COLUMNS)
     if as_status("lost") in (status or ()):
@@ -152,6 +152,9 @@ def _parse_label(argument: str) -> tuple[str, str | None]:
 
 def _label(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     changes = dict(map(_parse_label, options.labels))
+    for key, value in changes.items():
+        if value and "=" in value.partition(",")[2]:
+            warn(options, f"the value of {key!r} is {value!r}; to set several labels, separate them with spaces")
     with storage.begin() as uow:
         named = node_named(uow, options.name, options.mesh)
         node = uow.nodes.label(named.id, changes)

@@ -17,7 +17,8 @@ from mesh_storage.models.base import new_id
 
 
 def _name_receiver(item: Item) -> object:
-    return item["receiver_name"] or item["receiver"]
+    # A node's id and its name are different addresses, each with its own queue.
+    return item["receiver"] if item["receiver_name"] is None else f"{item['receiver_name']} (by id)"
 
 
 COUNTS = ("due", "leased", "delayed", "waiting", "dead")
@@ -169,17 +170,18 @@ def _select_nodes(options: argparse.Namespace, storage: MeshStorage) -> list[Nod
         if options.to is not None:
             named = (node_named(uow, name, options.mesh) for name in options.to)
             return [*{node.id: node for node in named}.values()]
-        if not options.selector.strip():  # An unset shell variable must not address the whole fleet.
+        if not all(map(str.strip, options.selector)):  # An unset shell variable must not address the whole fleet.
             raise InvalidInputError("--selector is empty; pass labels such as site=ams", field="selector")
         mesh_id = None if options.mesh is None else mesh_named(uow, options.mesh).id
-        return [*uow.nodes.stream(selector=options.selector, mesh_id=mesh_id, order_by="name")]
+        return [*uow.nodes.stream(selector=",".join(options.selector), mesh_id=mesh_id, order_by="name")]
 
 
 def _send(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     nodes = _select_nodes(options, storage)
     if not nodes:
-        problem = f"no node matches {options.selector!r}, so nothing was sent; `nodes show NAME` lists a node's labels"
-        raise NotFoundError("Node", options.selector, message=problem)
+        selector = ",".join(options.selector)
+        problem = f"no node matches {selector!r}, so nothing was sent; `nodes show NAME` lists a node's labels"
+        raise NotFoundError("Node", selector, message=problem)
     if len(nodes) > 1:
         confirm(options, f"this sends the message to {counted(len(nodes), 'node')}", undone="sent")
     # Each node gets its own message, because Citus does not allow one message to have several receivers.
