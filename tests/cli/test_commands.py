@@ -222,7 +222,15 @@ def test_cli_help_does_not_import_heavy_dependencies(arguments: list[str]) -> No
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
     modules = set(done.stderr.split())
     own = {name for name in modules if name.startswith("mesh_storage.") and not name.startswith(FORMER_PACKAGE)}
-    light = ("cli", "cli.arguments", "cli.data_arguments", "cli.output", "pickle_compat", "version")
+    light = (
+        "cli",
+        "cli.arguments",
+        "cli.data_arguments",
+        "cli.file_arguments",
+        "cli.output",
+        "pickle_compat",
+        "version",
+    )
     assert own == {f"mesh_storage.{name}" for name in light}
     assert not modules & {"alembic", "asyncio", "psycopg", "pydantic", "shtab", "sqlalchemy"}
 
