@@ -40,6 +40,7 @@ def _add_reading_options(load: argparse.ArgumentParser) -> None:
     load.add_argument(
         "--format", choices=("csv", "xlsx", "json", "graphml"), help="format (default: by the suffix of FILE)"
     )
+    load.add_argument("--create-nodes", action="store_true", help="add a node for each undeclared end of a route")
     load.add_argument("--sheet", metavar="NAME", help="read only this sheet of a workbook")
     for flag, metavar, text in (
         ("--column", "NAME=HEADER", "read the column NAME from HEADER, or ignore it if HEADER is empty"),

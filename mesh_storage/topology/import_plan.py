@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -71,7 +71,10 @@ def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
 class ImportPlan:
     """The changes that an import makes. Building the plan only reads from the database."""
 
-    def __init__(self, uow: UnitOfWork, topology: Topology, mesh: str | None, rejected_nodes: set[str]) -> None:
+    def __init__(
+        self, uow: UnitOfWork, topology: Topology, mesh: str | None, rejected_nodes: set[str], *, create_nodes: bool
+    ) -> None:
+        self._create_nodes = create_nodes
         self._rejected_nodes = {*rejected_nodes}
         self.changes = {kind: Changes() for kind in KINDS}
         self.problems: list[Problem] = []
@@ -86,9 +89,9 @@ class ImportPlan:
         """The stored and the new nodes, by name and mesh id."""
         self._stored_ids: set[str] = set()
         self._in_file = defaultdict[str, list[Values]](list)
-        self._new_ids = {
+        self._new_ids: dict[Kind, Iterator[str]] = {
             "meshes": iter(partial(new_id, "mesh"), None),
-            "nodes": iter(new_ids("node", len(topology.nodes))),
+            "nodes": chain(new_ids("node", len(topology.nodes)), iter(partial(new_id, "node"), None)),
             "routes": iter(new_ids("route", len(topology.routes))),
         }
         self._plan_meshes()
@@ -214,6 +217,10 @@ class ImportPlan:
         name, mesh = record.values[end], self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
         name = self._final_name(record.values.get(f"{end}_mesh"), name)
         matches = (self._in_file.get(name) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
+        if not matches and self._create_nodes and (mesh is _ANY_MESH or mesh in self._mesh_ids):
+            mesh_id = self._mesh_ids.get(mesh)
+            matches = [self._add("nodes", {"name": name, "ip_address": name, "mesh_id": mesh_id})]
+            self._nodes[name][mesh_id] = matches[0]
         if len(matches) == 1:
             self._names[matches[0]["id"]] = name
             return str(matches[0]["id"])
@@ -241,7 +248,11 @@ class ImportPlan:
             else:
                 wanted[tuple(sorted((source, target)))].append(_Link(source, target, record))
         problem = f"skipped {count_rows(skipped, 'routes')} to undeclared nodes"
-        self._warn([*dict.fromkeys(self._unknown_ends)], problem, "pass the file of the nodes to the same import")
+        self._warn(
+            [*dict.fromkeys(self._unknown_ends)],
+            problem,
+            "pass the file of the nodes to the same import, or add --create-nodes",
+        )
         return wanted
 
     def _plan_routes(self) -> None:

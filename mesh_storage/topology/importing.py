@@ -70,6 +70,7 @@ def import_file(
     labels: Mapping[str, str] | None = None,
     strict: bool | None = None,
     sheet: str | None = None,
+    create_nodes: bool = False,
 ) -> Imported:
     """Add and update the meshes, nodes and routes of CSV, Excel, JSON or GraphML files in one transaction.
 
@@ -88,13 +89,14 @@ def import_file(
         strict: Whether to reject missing names and addresses, repeated names and links to unknown nodes. By default,
             they are rejected unless another tool wrote the file.
         sheet: The only sheet to read from a workbook.
+        create_nodes: Whether to add a node for each undeclared end of a route, with its name as the address.
 
     Raises:
         InvalidFileError: The file has invalid rows, so nothing was stored.
         InvalidInputError: The file is missing, too large, malformed or ambiguous. The message names the cause.
     """
     collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet))
-    return _import(storage, collector, mesh=mesh, dry_run=dry_run, progress=progress)
+    return _import(storage, collector, mesh=mesh, dry_run=dry_run, progress=progress, create_nodes=create_nodes)
 
 
 def import_topology(
@@ -117,13 +119,14 @@ def _import(
     mesh: str | None,
     dry_run: bool,
     progress: Report | None,
+    create_nodes: bool = False,
 ) -> Imported:
     topology, problems = collector.topology, collector.problems
 
     def work(uow: UnitOfWork) -> ImportPlan:
         if not dry_run:  # Routes have no unique key, so two concurrent imports would both add the same routes.
             uow.session.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.literal(_IMPORT_LOCK, sa.BigInteger))))
-        plan = ImportPlan(uow, topology, mesh, collector.rejected_nodes)
+        plan = ImportPlan(uow, topology, mesh, collector.rejected_nodes, create_nodes=create_nodes)
         raise_problems(topology.source, sorted([*problems, *plan.problems], key=_line), topology.warnings)
         for kind in () if dry_run else KINDS:
             _write(uow, kind, plan.changes[kind], progress)

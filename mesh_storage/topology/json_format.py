@@ -43,7 +43,9 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     is_graph = is_node_link and "nodes" in keys
     unused = [key for key in document if key not in keys.values() and (not is_foreign or _has_objects(document[key]))]
     if unused:
-        file.warnings.append(f"unknown keys are ignored: {list_examples(unused, 20)}; {_SHAPE}")
+        file.warnings.append(
+            f"unknown keys are ignored: {list_examples(unused, 20)}" + ("" if is_foreign else f"; {_SHAPE}")
+        )
     check_row_count(file.source, sum(len(document[key]) for key in keys.values()))
     bidirectional = document.get("directed") is not True if is_node_link else None
     rows = {kind: [*_read_rows(key, document.pop(key), bidirectional=bidirectional)] for kind, key in keys.items()}

@@ -57,3 +57,12 @@ def test_lack_of_memory_is_reported_without_a_traceback(pipe, monkeypatch):
 
     monkeypatch.setattr(topology, "import_file", fail)
     assert "ran out of memory" in pipe("", "--format=csv")[2]
+
+
+def test_edge_list_without_nodes_names_the_option_that_creates_them(call, mesh_storage_url, tmp_path):
+    path = tmp_path / "cables.csv"
+    path.write_text("side_a_device,side_b_device\nx,y\ny,z\n")
+    command = ("import", path, "--mesh", "cables", "--url", mesh_storage_url)
+    assert "--create-nodes" in call(*command)[2]
+    answers = [call(*command, "--create-nodes", "--json")[1] for _ in range(2)]
+    assert [(answer["nodes"]["added"], answer["routes"]["added"]) for answer in answers] == [(3, 2), (0, 0)]

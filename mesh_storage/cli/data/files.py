@@ -55,6 +55,7 @@ def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
                 labels=dict(options.label),
                 strict=options.strict,
                 sheet=options.sheet,
+                create_nodes=options.create_nodes,
             )
     except topology.InvalidFileError as error:
         if not options.json:
