@@ -18,7 +18,12 @@ from mesh_storage.aio.unit_of_work_context import AsyncLazyUnitOfWorkContext, As
 from mesh_storage.aio.waiter import interruptible_sleep
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.kv.task_schedule import LEASE_PREFIX, MAX_NAME_LENGTH, SCHEDULE_PREFIX, TaskSchedule
-from mesh_storage.messaging.consumer_options import Stop, check_stop, find_raise_location, reason_of
+from mesh_storage.messaging.consumer_options import (
+    Stop,
+    check_stop,
+    find_raise_location,
+    is_from_application,
+)
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import TaskOutage
@@ -117,12 +122,14 @@ class AsyncTaskLoop:
                 following = schedule.note_success(self._interval, started, await _read_clock(context.transaction))
                 await uow.state.put(self._key, following.encode())
         except Exception as error:
-            if isinstance(error, InvalidInputError) and error.field == "work":
+            if isinstance(error, InvalidInputError) and error.field == "work" and not is_from_application(error):
                 raise  # The function is of the wrong kind, so no run could succeed.
             self._log_failure(error, schedule.failures + 1)
+            # The error's text may contain a secret, and the shared state is widely readable.
+            reason = f"{type(error).__name__} at {find_raise_location(error)}"
             *_, now = await self._read_schedule()
             # If the commit has succeeded despite the error, or another process has run the task, the version differs.
-            await self._write_schedule(schedule.note_failure(self._interval, now, reason_of(error)), version)
+            await self._write_schedule(schedule.note_failure(self._interval, now, reason), version)
 
     async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""

@@ -40,6 +40,7 @@ class TaskSchedule:
             ) from None
 
     def encode(self) -> bytes:
+        """Return the stored form. The gauge of overdue tasks searches it for the text `"due": `."""
         return json.dumps(asdict(self)).encode()
 
     def find_next_run(self, interval: float) -> float:

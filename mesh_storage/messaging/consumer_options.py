@@ -80,6 +80,11 @@ def reason_of(failure: Exception) -> str:
     return reason.encode("utf-8", "replace").decode()[:_REASON_LENGTH]
 
 
+def is_from_application(error: Exception) -> bool:
+    """Return whether an error has passed through code outside this library."""
+    return any(not frame.filename.startswith(_PACKAGE) for frame in traceback.extract_tb(error.__traceback__))
+
+
 def find_raise_location(error: Exception) -> str:
     """Return the file and line in the handler's code where an exception was raised, ignoring library frames."""
     frames = traceback.extract_tb(error.__traceback__)

@@ -6,7 +6,8 @@ SQLAlchemy's `MutableDict` is not used, because its load listener needs an insta
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from inspect import getattr_static
 from typing import Any, cast
 
@@ -29,6 +30,7 @@ def _track(change: Callable[..., Any]) -> Any:
     """Wrap a method of `dict` so that SQLAlchemy sees the change as an assignment, with the old value as history."""
 
     def tracked(labels: TrackedLabels, /, *args: Any, **kwargs: Any) -> Any:
+        labels.copied_to = None
         if labels.node is None:
             return change(labels, *args, **kwargs)
         held = vars(labels.node)
@@ -48,6 +50,8 @@ class TrackedLabels(dict[str, str]):
     """A dict that marks its node as modified when it changes. Copies and pickles of it are plain dicts."""
 
     node: object = None
+    copied_to: int | None = None
+    """The `id()` of the node object that got these labels from `put`, as long as they are unchanged."""
 
     __setitem__ = _track(dict[str, str].__setitem__)
     __delitem__ = _track(dict[str, str].__delitem__)
@@ -87,12 +91,30 @@ class LabelsAttribute:
             return value
         labels = TrackedLabels(value or ())
         labels.node = node
+        labels.copied_to = getattr(value, "copied_to", None)
         if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
             held[LABELS] = labels
         return labels
 
     def __set__(self, node: object, labels: object) -> None:
         setattr(node, LABELS, {} if labels is None and instance_state(node).has_identity else labels)
+
+
+@contextmanager
+def keeping_stored_labels(nodes: Iterable[object]) -> Generator[None]:
+    """Surround a `put`, so that labels which an earlier `put` copied to an object still count as not given."""
+    unlabeled: list[object] = []
+    for node in nodes:
+        held = getattr(node, "__dict__", {})
+        if getattr(held.get(LABELS), "copied_to", None) == id(node):
+            held[LABELS] = None
+        if held.get(LABELS) is None:
+            unlabeled.append(node)
+    yield
+    for node in unlabeled:
+        if (stored := vars(node).get(LABELS)) is not None:
+            vars(node)[LABELS] = labels = TrackedLabels(stored)
+            labels.copied_to = id(node)
 
 
 def _declares_labels(base: type) -> bool:

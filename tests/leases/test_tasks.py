@@ -101,7 +101,7 @@ def test_failed_run_is_rolled_back_logged_retried_and_listed(storage, mesh_stora
     assert "secret" not in caplog.text
     assert main(["tasks", "list", "--json", "--url", mesh_storage_url]) == 0
     (task,) = json.loads(capsys.readouterr().out)["items"]
-    assert (task["name"], task["last_error"], task["failures"]) == ("t", "ValueError: secret", 0)
+    assert (task["name"], task["last_error"][:14], task["failures"]) == ("t", "ValueError at ", 0)
     assert task["last_failure"] < task["last_success"] < task["next_run"]
     assert main(["tasks", "delete", "t", "--url", mesh_storage_url]) == 0
     assert storage.state.count(SCHEDULE_PREFIX) == 0

@@ -87,6 +87,15 @@ def test_put_keeps_labels_unless_they_are_given(storage: MeshStorage) -> None:
     assert storage.nodes.put(build(labels={})).labels == storage.nodes.get(stored.id).labels == {}
 
 
+def test_registering_the_same_object_again_keeps_labels(storage: MeshStorage) -> None:
+    node = storage.nodes.put(build())
+    for site in ("ams", "fra"):
+        storage.nodes.label(node.id, {"site": site})
+        assert storage.nodes.put(node).labels == storage.nodes.get(node.id).labels == {"site": site}
+    node.labels.clear()
+    assert storage.nodes.put(node).labels == storage.nodes.get(node.id).labels == {}
+
+
 def test_put_after_a_rollback_still_keeps_labels(storage: MeshStorage) -> None:
     node = build()
     with storage.unit_of_work() as uow:

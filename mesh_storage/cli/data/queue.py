@@ -138,6 +138,8 @@ def _list_receivers(options: argparse.Namespace, storage: MeshStorage) -> list[s
     if any(result["receiver"] == options.receiver for result in results):
         return [options.receiver]
     ids = [result["receiver"] for result in results if result["receiver_name"] == options.receiver]
+    if not ids:
+        warn(options, f"the message has no delivery to {options.receiver!r}; see `mesh-storage queue results`")
     if len(ids) > 1:
         raise InvalidInputError(f"several nodes are named {options.receiver!r}; pass one of: {', '.join(ids)}")
     return ids
@@ -202,7 +204,7 @@ def _redrive(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     if options.receiver is None and not options.all:
         options.usage_error("one of the arguments RECEIVER --all --message is required")
     with storage.begin() as uow:
-        receivers = {each.receiver for each in all_pages(uow.messages.dead)} if options.all else {options.receiver}
+        receivers = {each.receiver for each in all_pages(uow.messages.dead)} if options.all else {str(options.receiver)}
         count = sum(uow.messages.redrive(receiver) for receiver in sorted(receivers))
     _point_out_ids(options, storage, "dead")
     text = f"queued {counted(count, 'dead letter')} again"

@@ -15,6 +15,7 @@ from mesh_storage.changefeed.types import AGGREGATES
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
 from mesh_storage.nodes.selectors import Selector
@@ -67,6 +68,10 @@ class NodeRepository(ModelRepository[NodeT]):
             ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
         """
         listed = validation.many("entities", entities)
+        with keeping_stored_labels(listed):
+            return self._put_by_id_or_name(listed, by)
+
+    def _put_by_id_or_name(self, listed: builtins.list[NodeT], by: Iterable[object] | None) -> builtins.list[NodeT]:
         by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
         if len(by_id) == len(listed) or by is not None:
             return super().put_many(listed, by=by)
