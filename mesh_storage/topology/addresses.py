@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 
@@ -10,6 +11,7 @@ from mesh_storage.topology.tables import is_blank
 
 _PLACEHOLDERS = frozenset({"-", "--", "\u2013", "\u2014", "?", "n/a", "na", "none", "null", "unknown", "dhcp", "tbd"})
 _PREFIX_LENGTH = re.compile(r"/[\d.]+$")
+_DNS_NAME = re.compile(r"([a-z0-9_-]{1,63}\.){1,126}[a-z][a-z0-9-]*\.?", re.IGNORECASE)
 
 
 def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
@@ -33,4 +35,25 @@ def choose_address(cell: Any) -> Any:
     parts = re.findall(r"[^\s,;]+", str(cell))
     if len(parts) > 1 and all(map(parse_address, parts)):
         return choose_address(parts)
+    return drop_prefix_length(cell)
+
+
+def drop_prefix_length(cell: Any) -> Any:
+    """Return an IP address without its prefix length, and any other value unchanged."""
     return str(cell).strip().partition("/")[0] if "/" in str(cell) and parse_address(cell) else cell
+
+
+def is_host(value: Any) -> bool:
+    """Return whether a value is an IP address or a DNS name with a domain."""
+    return bool(parse_address(value) or _DNS_NAME.fullmatch(str(value)))
+
+
+def is_word(cell: Any) -> bool:
+    """Return whether a cell is text that is neither a placeholder nor has the punctuation of an address."""
+    return isinstance(cell, str) and "." not in cell and ":" not in cell and choose_address(cell) is not None
+
+
+def has_addresses(cells: list[Any], is_address: Callable[[Any], object] = parse_address) -> bool:
+    """Return whether at least half of the filled cells contain an address."""
+    values = [*filter(None, map(choose_address, cells))]
+    return bool(values) and 2 * sum(bool(is_address(value)) for value in values) >= len(values)

@@ -16,6 +16,7 @@ from mesh_storage.topology.tables import Options, Table
 
 NodesById = dict[str, Record | None]
 """None marks an id that several nodes have."""
+_AMBIGUOUS_END = "attached {rows} to the first of several nodes with the same name; use ids to choose another"
 
 
 class _Links(NamedTuple):
@@ -89,12 +90,15 @@ class Collector:
         return records
 
     def _add_nodes(self, records: list[Record]) -> None:
-        """Add a table's nodes. A node that an earlier table lists without a different address is the same node."""
-        earlier = {(node.values.get("mesh"), node.values["name"]): node for node in reversed(self.topology.nodes)}
+        """Add a table's nodes. A node that an earlier table lists without another address or id is the same node."""
+        earlier = {key: node for node in reversed(self.topology.nodes) for key in _list_keys(node)}
+        merged: set[int] = set()
         for record in records:
-            first = earlier.pop((record.values.get("mesh"), record.values["name"]), None)
-            addresses = {node.values.get("ip_address") for node in (first, record) if node} - {None}
-            if first and (record.is_lenient or first.is_lenient) and len(addresses) <= 1:
+            candidates = filter(None, map(earlier.get, _list_keys(record)))
+            first = next((node for node in candidates if id(node) not in merged and _can_merge(node, record)), None)
+            if first:
+                merged.add(id(first))
+                first.id = first.id or record.id
                 first.values |= record.values
                 first.labels = (first.labels or {}) | (record.labels or {})
                 record.values = first.values
@@ -136,7 +140,9 @@ class Collector:
         ends = {record.values[end] for record in links.records for end in ENDS}
         if len(ends & names) > len(ends & ids.keys()):  # The links use names, so an equal id is a coincidence.
             ids = {node_id: node for node_id, node in ids.items() if node_id not in names}
+        repeated = {node.repeated_name for node in self.topology.nodes} - ids.keys()
         for record in links.records:
+            is_ambiguous = any(record.values[end] in repeated for end in ENDS)
             unknown = [end for end in ENDS if record.values[end] not in ids and record.values[end] not in names]
             if unknown and links.table.is_graph and record.is_lenient:
                 self._adjustments["routes", "skipped {rows} to undeclared nodes"].append(record.location)
@@ -148,6 +154,8 @@ class Collector:
                     self._adjustments["routes", "skipped {rows} from a node to itself"].append(record.location)
                 else:
                     self.topology.routes.append(record)
+                    if is_ambiguous:
+                        self._adjustments["routes", _AMBIGUOUS_END].append(record.location)
 
     def _resolve_end(self, route: Record, end: str, ids: NodesById) -> bool:
         """Replace an id with the node's name. Return whether the end is valid."""
@@ -162,6 +170,18 @@ class Collector:
             route.values["source_mesh" if end == "source" else "target_mesh"] = node.values["mesh"]
         route.values[end] = node.values.get("name")
         return "name" in node.values
+
+
+def _list_keys(node: Record) -> list[tuple[str | None, ...]]:
+    """Return the keys by which another table's row finds a node, the most specific first."""
+    key = (node.values.get("mesh"), node.values["name"])
+    return [key] if node.id is None else [(*key, node.id), key]
+
+
+def _can_merge(first: Record, second: Record) -> bool:
+    addresses = {first.values.get("ip_address"), second.values.get("ip_address")} - {None}
+    ids = {first.id, second.id} - {None}
+    return (first.is_lenient or second.is_lenient) and len(addresses) <= 1 and len(ids) <= 1
 
 
 def _register(ids: NodesById, node_id: str, node: Record | None) -> None:

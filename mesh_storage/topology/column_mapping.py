@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 
-from mesh_storage.topology.addresses import choose_address, parse_address
+from mesh_storage.topology.addresses import choose_address, has_addresses, is_host, parse_address
 from mesh_storage.topology.columns import COLUMNS, column_of, list_examples, normalized, quoted
 from mesh_storage.topology.records import unreadable
 from mesh_storage.topology.synonyms import SYNONYMS, find_misspelled, recognize
@@ -15,6 +15,7 @@ DIRECTIONS = {"undirected": True, "mutual": True, "bidirectional": True, "direct
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")
 _OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|localaddresses")
+_HOST_HEADERS = ("host", "hostname", "address")
 _MAX_LISTED = 40
 
 
@@ -85,14 +86,19 @@ class ColumnMapping:
         table = self._table
         values = table.samples[header]
         if name == "labels":  # Neo4j and others have a column of this name with another meaning.
-            has_objects = not values or any(str(value).startswith("{") for value in values)
-            is_ours = "ip_address" in table.samples or table.samples.keys() <= COLUMNS["nodes"].keys()
-            return has_objects and is_ours
+            return header == "labels" and header not in self.labels.values() and self._has_own_headers()
         if name == "direction":
             return any(str(value).lower() in DIRECTIONS for value in values)
         if table.is_graphml:  # Other programs write attributes such as `Version` with other meanings.
             return (header == name != "id") or (name in ("name", "ip_address") and name not in table.samples)
         return True
+
+    def _has_own_headers(self) -> bool:
+        table = self._table
+        others = table.samples.keys() - COLUMNS[table.kind].keys()
+        if table.is_graphml:
+            return "ip_address" in table.samples and others <= {"label"}
+        return not others and not table.is_foreign
 
     def _choose(self, name: str, headers: list[str]) -> None:
         filled = [header for header in headers if self._table.samples[header]] or headers
@@ -106,17 +112,23 @@ class ColumnMapping:
         self.headers[name] = filled[0]
 
     def _guess_address(self) -> None:
-        """Recognize a header such as `public_ip` or `Address` if most of its values are IP addresses."""
+        """Recognize a header such as `public_ip` or `Address` if most of its values are addresses."""
         if "ip_address" in {*self.headers, *self._disabled, *self._misspelled.values()}:
             return
-        headers: list[str] = []
-        for header in self._list_unused():
-            if _MAYBE_ADDRESS.search(normalized(header)) and not _OTHER_ADDRESS.search(normalized(header)):
-                values = [*filter(None, map(choose_address, self._table.samples[header]))]
-                if values and 2 * sum(parse_address(value) is not None for value in values) >= len(values):
-                    headers.append(header)
+        unused = self._list_unused()
+        headers = [
+            header
+            for header in unused
+            if _MAYBE_ADDRESS.search(normalized(header)) and not _OTHER_ADDRESS.search(normalized(header))
+            if has_addresses(self._table.samples[header])
+        ] or [*filter(self._has_hosts, unused)]
         if headers:
             self._choose("ip_address", headers)
+        elif self._table.is_keyed and "name" not in self.chosen and self._has_hosts(self.headers.get("name", "")):
+            self.headers["ip_address"] = self.headers.pop("name")  # The key is the name, as in Nornir's inventory.
+
+    def _has_hosts(self, header: str) -> bool:
+        return normalized(header) in _HOST_HEADERS and has_addresses(self._table.samples[header], is_host)
 
     def _add_fallbacks(self) -> None:
         unused = self._list_unused()

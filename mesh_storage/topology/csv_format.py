@@ -52,13 +52,22 @@ def _find_header(file: Topology, lines: list[str], options: Options) -> grids.He
                 if candidate := grids.parse_header(skipped + reader.line_num, cells, options, delimiter):
                     found.append(candidate)
                     starts.append(skipped)
-    if not found:
-        first = next((line.strip() for line in lines[bool(declared) :] if line.strip()), None)
-        raise grids.missing_header(file.source, first)
-    header = grids.choose_header(found)
+    header = grids.choose_header(found, lambda delimiter: [*_split_lines(lines, delimiter)][bool(declared) :])
+    if header is None:
+        raise grids.missing_header(file.source, is_empty=not any(map(str.strip, lines[bool(declared) :])))
     above = [re.split(f'[{_DELIMITERS}"]', line) for line in lines[: starts[found.index(header)]]]
     grids.check_title(file, header, [*enumerate(above, 1)][bool(declared) :], options)
     return header
+
+
+def _split_lines(lines: list[str], delimiter: str) -> Iterator[grids.Line]:
+    """Yield each row with the number of its last line, until a row is malformed."""
+    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
+    with suppress(csv.Error):
+        for cells in reader:
+            if cells and _COMMENT.match(cells[0]):
+                cells.clear()
+            yield reader.line_num, [*map(str.strip, cells)]
 
 
 def _read_lines(source: str, lines: io.StringIO, header: grids.Header) -> Iterator[grids.Line]:

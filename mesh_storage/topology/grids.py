@@ -9,17 +9,18 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology.addresses import parse_address
+from mesh_storage.topology.addresses import is_word, parse_address
 from mesh_storage.topology.columns import column_of, decimal_mark_of, normalized, quoted
 from mesh_storage.topology.limits import check_row_count
 from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
-from mesh_storage.topology.synonyms import recognize
+from mesh_storage.topology.synonyms import COMMON_VALUES, ROLES, recognize
 from mesh_storage.topology.tables import EMPTY, Options, Row, Table, is_blank, sample_columns
 
 HEADER_LINES = 50
 """The number of lines that are searched for the header."""
 Line = tuple[int, list[Any]]
 _DATA = re.compile(r"\s*(\d|STATUS_|\\N)")
+_ADDRESS_HEADER = re.compile(r"([a-z]+[ _])?(ip(v[46])?|(ip)?add?r(esse?)?)", re.IGNORECASE)
 _JOINED = "if files were joined, pass them to the import as separate files"
 
 
@@ -32,6 +33,8 @@ class Header(NamedTuple):
     kind: Kind
     cells: list[str]
     delimiter: str
+    is_doubtful: bool = False
+    """Whether the line was recognized only by words that are also common values, such as `router` or `ID`."""
 
 
 @lru_cache(maxsize=1024)
@@ -52,28 +55,55 @@ def parse_header(line: int, cells: list[Any], options: Options, delimiter: str =
         return Header(len(routes), line, "routes", texts, delimiter)
     # An id beside one end of a link belongs to an edge list whose other end was not recognized.
     if nodes & {"name", "ip_address"} or ("id" in nodes and routes.isdisjoint({"source", "target"})):
-        return Header(len(nodes), line, "nodes", texts, delimiter)
+        certain = {_find_column("nodes", text[:100]) for text in texts if normalized(text) not in COMMON_VALUES}
+        is_doubtful = not chosen and certain.isdisjoint({"name", "ip_address"})
+        return Header(len(nodes), line, "nodes", texts, delimiter, is_doubtful)
     return None
 
 
-def choose_header(candidates: list[Header]) -> Header:
-    """Return the first line with several known columns, or else with several cells, so that a title is skipped."""
+def choose_header(candidates: list[Header], split_lines: Callable[[str], list[Line]]) -> Header | None:
+    """Return the first line with several known columns, or else with several cells, so that a title is skipped.
+
+    `split_lines` returns the first lines of the file, split at a delimiter.
+    """
 
     def rank(header: Header) -> tuple[int, ...]:
-        has_data = any(map(parse_address, header.cells))
-        return not has_data, header.known > 1, any(header.cells[1:]), -header.line, header.known
+        return header.known > 1, any(header.cells[1:]), -header.line, header.known
 
-    return max(candidates, key=rank)
+    ranked = sorted(candidates, key=rank, reverse=True)
+    return next((header for header in ranked if not _is_data(header, split_lines(header.delimiter))), None)
 
 
-def missing_header(source: str, first_line: str | None) -> InvalidInputError:
-    """Return the error for a file without a header."""
-    if first_line is None:
+def _is_data(header: Header, lines: list[Line]) -> bool:
+    """Return whether a line is a row of data, although it contains a known header."""
+    if any(map(parse_address, header.cells)):
+        return True
+    if not header.is_doubtful:
+        return False
+    width = _measure_width(header.cells)
+    if any(_measure_width(cells) >= width for number, cells in lines if number < header.line):
+        return True
+    roles = _find_roles(header.cells)
+    return any(roles & _find_roles(cells) for _, cells in lines if cells[:1] != header.cells[:1])
+
+
+def _measure_width(cells: list[Any]) -> int:
+    return max((position for position, cell in enumerate(cells, 1) if not is_blank(cell)), default=0)
+
+
+def _find_roles(cells: list[Any]) -> set[int]:
+    """Return the positions of words such as `router`, except in the first column, where they are usually names."""
+    return {position for position, cell in enumerate(cells) if position and str(cell).lower() in ROLES}
+
+
+def missing_header(source: str, *, is_empty: bool) -> InvalidInputError:
+    """Return the error for a file without a header. It quotes no line, because a row can contain a password."""
+    if is_empty:
         return unreadable(source, "the file is empty")
     return unreadable(
         source,
-        "no header has the required columns; nodes need name and ip_address, and routes need source and target, but "
-        f"the first line is {quoted(first_line)}; add a header, or name the columns as in --column name=HEADER",
+        "no header has the required columns; nodes need name and ip_address, and routes need source and target; "
+        "add a header, or name the columns as in --column name=HEADER",
     )
 
 
@@ -95,12 +125,23 @@ def _is_header(cells: list[Any], actual: Header, options: Options) -> bool:
     texts = [cell for cell in cells if isinstance(cell, str)]
     if len(texts) == 1:
         texts = re.split(r"[,;\t|]", texts[0], maxsplit=100)
-    header = parse_header(0, texts, options)
-    if header is None:
+    roles = _find_roles(texts)
+    header = parse_header(0, [text for position, text in enumerate(texts) if position not in roles], options)
+    if header is None or (header.is_doubtful and (texts[0].lower() in ROLES or not recognize("nodes", texts[0]))):
         return False
     # A single word such as "Name" can also be a value, unless it starts the line or the actual header has it too.
     words = {*map(normalized, texts)} & {*map(normalized, [texts[0], *actual.cells])}
     return header.known > 1 or not words.isdisjoint({"name", "nodename", "hostname", "devicename", "ipaddress"})
+
+
+def _renames_addresses(row: Row, previous: Row) -> bool:
+    """Return whether a row interrupts a column of IP addresses with a header such as `Addr`."""
+    texts = [cell for cell in row.cells.values() if isinstance(cell, str)]
+    if any(map(_DATA.match, texts)) or not any(map(_ADDRESS_HEADER.fullmatch, texts)):
+        return False
+    # A node whose address is its name has the same word twice.
+    words = [name for name, cell in row.cells.items() if is_word(cell) and texts.count(cell) == 1]
+    return any(parse_address(previous.cells[name]) for name in words)
 
 
 def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[Line]], options: Options) -> Table:
@@ -116,11 +157,15 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
     marks: set[str | None] = set()
 
     def scan_rows() -> Iterator[Row | Problem]:
+        previous: Row | None = None
         for count, row in enumerate(_read_rows(header, names, read_lines()), 1):
             check_row_count(source, count)
             if isinstance(row, Row):
-                if _is_header([*row.cells.values()], header, options):
+                if _is_header([*row.cells.values()], header, options) or (
+                    previous and _renames_addresses(row, previous)
+                ):
                     raise unreadable(source, f"{row.location} is a second header with other columns; {_JOINED}")
+                previous = row
                 marks.update(decimal_mark_of(cell) for name in numeric if isinstance(cell := row.cells[name], str))
             yield row
 

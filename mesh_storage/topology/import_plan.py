@@ -16,9 +16,10 @@ from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.sync.unit_of_work import UnitOfWork
+from mesh_storage.topology.addresses import drop_prefix_length
 from mesh_storage.topology.columns import ATTRIBUTES, count_rows, list_examples, quoted
 from mesh_storage.topology.records import KINDS, Kind, Problem, Record, RowChange, Topology
-from mesh_storage.topology.repeated_names import match_suffixes
+from mesh_storage.topology.repeated_names import find_siblings, match_suffixes
 from mesh_storage.topology.route_matching import pair_routes
 
 CHUNK_SIZE = 2000
@@ -95,8 +96,9 @@ class ImportPlan:
             "routes": iter(new_ids("route", len(topology.routes))),
         }
         self._plan_meshes()
-        self._read_nodes()
-        self._renamed = match_suffixes(topology.nodes, self._find_stored_address)
+        siblings = self._read_siblings()
+        self._read_nodes(chain.from_iterable(siblings.values()))
+        self._renamed = match_suffixes(topology.nodes, siblings, self._find_stored_address)
         self._warn_about_addresses()
         self._plan_nodes()
         self._plan_routes()
@@ -118,9 +120,17 @@ class ImportPlan:
             else:
                 self._mesh_ids[name] = self._add("meshes", values)["id"]
 
-    def _read_nodes(self) -> None:
+    def _read_siblings(self) -> dict[str, list[str]]:
+        """Return the stored names with a suffix, which an earlier import may have given to the file's nodes."""
+        names = {node.repeated_name or node.values["name"] for node in self._topology.nodes if node.is_lenient}
+        if not names:
+            return {}
+        return find_siblings(names, self._uow.session.scalars(sa.select(Node.name).where(Node.name.like("% (%)"))))
+
+    def _read_nodes(self, siblings: Iterable[str]) -> None:
         topology = self._topology
         names = {each.values["name"] for each in topology.nodes}
+        names.update(siblings)
         names.update(each.values[end] for each in topology.routes for end in ("source", "target"))
         for part in chunks(names):
             for node in self._uow.nodes.list(is_among(Node.name, part)):
@@ -132,8 +142,8 @@ class ImportPlan:
                 self._nodes[node.name][values["mesh_id"]] = values
                 self._stored_ids.add(node.id)
 
-    def _find_stored_address(self, record: Record) -> str | None:
-        matches = self._matches(record.values["name"], self._mesh_of(record.values.get("mesh", _ANY_MESH)))
+    def _find_stored_address(self, record: Record, name: str) -> str | None:
+        matches = self._matches(name, self._mesh_of(record.values.get("mesh", _ANY_MESH)))
         return matches[0]["ip_address"] if matches else None
 
     def _final_name(self, mesh: str | None, name: str) -> str:
@@ -162,7 +172,7 @@ class ImportPlan:
                 self._problem(record, "name", problem + "; to add a suffix, pass --lenient" * (not record.is_lenient))
             elif matches:
                 seen[matches[0]["id"]] = record
-                self._in_file[name].append(matches[0])
+                self._in_file[record.values["name"]].append(matches[0])
                 self._compare("nodes", matches[0], values)
                 if mesh is _ANY_MESH and matches[0]["mesh_id"] is not None:
                     in_a_mesh.append(name)
@@ -176,9 +186,9 @@ class ImportPlan:
                 if self._nodes.get(name):
                     repeated.append(name)
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
-                added = self._add("nodes", {"ip_address": name, **values, "mesh_id": mesh_id})
+                added = self._add("nodes", {"ip_address": drop_prefix_length(name), **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id], seen[added["id"]] = added, record
-                self._in_file[name].append(added)
+                self._in_file[record.values["name"]].append(added)
         self._warn(
             repeated, "new nodes share a name with nodes of other meshes", "use their ids for heartbeats and messages"
         )
@@ -216,13 +226,13 @@ class ImportPlan:
     def _end_id(self, record: Record, end: str) -> str | None:
         name, mesh = record.values[end], self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
         name = self._final_name(record.values.get(f"{end}_mesh"), name)
-        matches = (self._in_file.get(name) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
+        matches = (self._in_file.get(record.values[end]) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if not matches and self._create_nodes and (mesh is _ANY_MESH or mesh in self._mesh_ids):
             mesh_id = self._mesh_ids.get(mesh)
-            matches = [self._add("nodes", {"name": name, "ip_address": name, "mesh_id": mesh_id})]
+            matches = [self._add("nodes", {"name": name, "ip_address": drop_prefix_length(name), "mesh_id": mesh_id})]
             self._nodes[name][mesh_id] = matches[0]
         if len(matches) == 1:
-            self._names[matches[0]["id"]] = name
+            self._names[matches[0]["id"]] = matches[0]["name"]
             return str(matches[0]["id"])
         if matches:
             self._problem(record, end, f"{quoted(name)} exists in several meshes; choose one with --mesh")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from decimal import Decimal
+from itertools import islice
 from typing import Any, cast
 
 from mesh_storage.topology.columns import list_examples, normalized
 from mesh_storage.topology.grids import parse_header
-from mesh_storage.topology.limits import check_row_count
+from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_row_count
 from mesh_storage.topology.records import ENDS, KINDS, Kind, Problem, Topology, unreadable
 from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
 
@@ -48,11 +49,29 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
         )
     check_row_count(file.source, sum(len(document[key]) for key in keys.values()))
     bidirectional = document.get("directed") is not True if is_node_link else None
+    keyed = {kind for kind, key in keys.items() if isinstance(document[key], dict)}
     rows = {kind: [*_read_rows(key, document.pop(key), bidirectional=bidirectional)] for kind, key in keys.items()}
+    for kind in keys:
+        _check_column_count(file.source, rows[kind])
     if is_graph:
         _resolve_positions(rows["nodes"], rows["routes"])
     for kind in keys:
-        yield Table(kind, sample_columns(rows[kind]), drain(rows[kind]), is_foreign=is_foreign, is_graph=is_graph)
+        yield Table(
+            kind,
+            sample_columns(rows[kind]),
+            drain(rows[kind]),
+            is_foreign=is_foreign,
+            is_graph=is_graph,
+            is_keyed=kind in keyed,
+        )
+
+
+def _check_column_count(source: str, rows: list[Row | Problem]) -> None:
+    headers: set[str] = set()
+    for row in rows:
+        headers.update(islice(row.cells, MAX_JSON_COLUMNS + 1) if isinstance(row, Row) else ())
+        if len(headers) > MAX_JSON_COLUMNS:
+            raise unreadable(source, f"the items have more than {MAX_JSON_COLUMNS:,} different keys; remove some")
 
 
 def _parse(text: str, source: str, options: Options) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from typing import Any
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.tables.labels import check_value
-from mesh_storage.topology.addresses import choose_address, parse_address
+from mesh_storage.topology.addresses import choose_address, has_addresses, is_word, parse_address
 from mesh_storage.topology.column_mapping import DIRECTIONS, ColumnMapping
-from mesh_storage.topology.columns import COLUMNS, Column, column_of, normalized
+from mesh_storage.topology.columns import COLUMNS, Column, column_of, normalized, quoted
 from mesh_storage.topology.records import Record
 from mesh_storage.topology.synonyms import UNDIRECTED_SOURCES
 from mesh_storage.topology.tables import EMPTY, Row, Table, is_blank
@@ -29,6 +29,7 @@ class RowConverter:
         self._headers = {name: header for name, header in mapping.headers.items() if name in self._columns}
         self._synonyms = {name for name, header in self._headers.items() if not column_of(table.kind, header)}
         self._has_cables = normalized(mapping.headers.get("source", "")) in UNDIRECTED_SOURCES
+        self._has_ip_addresses = has_addresses(table.samples.get(mapping.headers.get("ip_address", ""), []))
         self.adjustments = defaultdict[str, list[str]](list)
         """The locations of the adjusted rows, by warning."""
 
@@ -83,6 +84,8 @@ class RowConverter:
     def _complete_address(self, row: Row, cells: dict[str, Any]) -> None:
         if "ip_address" in cells and self._headers["ip_address"] != "ip_address":
             cells["ip_address"] = choose_address(cells["ip_address"])
+            if self._has_ip_addresses and is_word(cells["ip_address"]):
+                self.adjustments["found a word instead of an IP address for {rows}"].append(row.location)
         if cells.get("ip_address") in (None, EMPTY, ""):
             others = (choose_address(row.cells.get(header)) for header in self._mapping.fallbacks["ip_address"])
             if address := next(filter(parse_address, others), None):
@@ -128,8 +131,7 @@ class RowConverter:
         for key, header in self._mapping.labels.items():
             if header in row.cells:
                 cell = row.cells[header]
-                text = str(cell).lower() if isinstance(cell, bool) else str(cell)
-                labels[key] = None if is_blank(cell) else check_value("labels", key, text)
+                labels[key] = None if is_blank(cell) else check_value("labels", key, _format_label(header, cell))
         return labels
 
     def _suggest_remedy(self, name: str, cell: Any) -> str:
@@ -152,3 +154,13 @@ class RowConverter:
         if self._table.kind == "nodes" and all(blanks) and self.read_id(row) is None:
             return "skipped {rows} with neither a name nor an address"
         return None
+
+
+def _format_label(header: str, cell: Any) -> str:
+    """Return a cell as the value of a label, with commas between the items of a list."""
+    items: list[Any] = cell if issubclass(cell.__class__, list) else [cell]
+    if any(isinstance(item, (dict, list)) for item in items):
+        raise InvalidInputError(
+            f"{quoted(header)} contains an object or a nested list; pass a column of plain values to --label"
+        )
+    return ",".join(str(item).lower() if isinstance(item, bool) else str(item) for item in items if item is not None)

@@ -58,6 +58,10 @@ SYNONYMS: dict[Kind, dict[str, tuple[str, ...]]] = {
 """Groups of equally likely headers, the most likely group first. `id` and `direction` are used but not stored."""
 UNDIRECTED_SOURCES = frozenset({"sideadevice", "terminationadevice", "devicea", "adevice", "nodea", "node1", "device1"})
 """The headers of lists of cables, which have no direction."""
+ROLES = frozenset({"server", "switch", "router", "computer", "machine"})
+"""The synonyms that are more often the role of a device than a header."""
+COMMON_VALUES = ROLES | {"host", "device", "node", "label"}
+"""The synonyms of `name` that do not prove that a line is a header."""
 _RANKS = {
     kind: {
         word: (name, rank)

@@ -54,6 +54,8 @@ class Table:
     is_graph: bool = False
     """Whether the file declares all nodes that its links may refer to."""
     is_graphml: bool = False
+    is_keyed: bool = False
+    """Whether the rows are the members of a JSON object, whose keys can serve as names."""
 
 
 def is_blank(value: Any) -> bool:

@@ -27,14 +27,9 @@ _MAX_CELLS = 20_000_000
 def read(data: bytes, file: Topology, options: Options, budget: SizeBudget) -> Iterator[tuple[str, Table]]:
     """Yield the best sheets of nodes and of links, and all sheets with the same headers, each with its name."""
     sheets = _load_sheets(data, file.source, options.sheet, budget)
-    headers: dict[str, grids.Header] = {}
-    for title, lines in sheets.items():
-        candidates = [grids.parse_header(number, cells, options) for number, cells in lines[: grids.HEADER_LINES]]
-        if any(candidates):
-            headers[title] = grids.choose_header([*filter(None, candidates)])
+    headers = {title: header for title, lines in sheets.items() if (header := _find_header(lines, options))}
     if not headers:
-        first = next((lines[0][1] for lines in sheets.values()), list[Any]())
-        raise grids.missing_header(file.source, ",".join(str(cell) for cell in first if cell is not EMPTY) or None)
+        raise grids.missing_header(file.source, is_empty=not sheets)
     ranked = sorted(headers, key=lambda title: (title.lower() not in _USUAL_TITLES, -headers[title].known))
     best = {headers[title].kind: {*headers[title].cells, ""} for title in reversed(ranked)}
     chosen = {title: header for title, header in headers.items() if {*header.cells, ""} == best[header.kind]}
@@ -45,6 +40,12 @@ def read(data: bytes, file: Topology, options: Options, budget: SizeBudget) -> I
         grids.check_title(file, header, [line for line in sheets[title] if line[0] < header.line], options)
         below = [line for line in sheets[title] if line[0] > header.line]
         yield source, grids.build_table(source, header, below.copy, options)
+
+
+def _find_header(lines: list[grids.Line], options: Options) -> grids.Header | None:
+    first = lines[: grids.HEADER_LINES]
+    candidates = [grids.parse_header(number, cells, options) for number, cells in first]
+    return grids.choose_header([*filter(None, candidates)], lambda _delimiter: first)
 
 
 def _load_sheets(data: bytes, source: str, wanted: str | None, budget: SizeBudget) -> dict[str, list[grids.Line]]:

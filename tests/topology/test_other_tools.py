@@ -9,7 +9,7 @@ import openpyxl
 import pytest
 
 from mesh_storage import InvalidInputError, Node, topology
-from mesh_storage.topology import Counts
+from mesh_storage.topology import Counts, limits
 from mesh_storage.topology.limits import MAX_BYTES
 from tests.support import reusable_database
 from tests.support.helpers import at_once
@@ -73,6 +73,12 @@ def yed_line(source, target):
         ("IP Address\n10.0.0.1\n", {"10.0.0.1": "10.0.0.1"}),
         ({"Self": {"HostName": "a", "TailscaleIPs": ["10.0.0.1"]}, "Peer": None}, {"a": "10.0.0.1"}),
         ({"zabbix_export": {"hosts": [{"name": "a", "interfaces": [{"ip": "10.0.0.1"}]}]}}, {"a": "10.0.0.1"}),
+        ("Hostname,Role,State\nr1,router,WA\nr2,router,ID\n", {"r1": "r1", "r2": "r2"}),
+        ("Inventory\nSwitch,Site\nrouter,ams\n", {"router": "router"}),
+        ("name,host,username\nr1,r1.example.com,admin\n", {"r1": "r1.example.com"}),
+        ("Host\n10.0.0.1/24\n", {"10.0.0.1/24": "10.0.0.1"}),
+        ({"hosts": {"r1": {"hostname": "10.0.0.1"}}}, {"r1": "10.0.0.1"}),
+        ({"nodes": {"c04a": {"hostname": "roof"}}}, {"roof": "roof"}),
         ("hostname,host\na,10.0.0.1\n", {"a": "10.0.0.1"}),
         ("Device,IPv4,IPv6\na,,2001:db8::1/64\n", {"a": "2001:db8::1"}),
         (NODES + "\ufeffName,IP Address\n", {"a": "10.0.0.1", "b": "10.0.0.2"}),
@@ -118,6 +124,11 @@ def test_import_finds_the_ends_and_direction_of_links(load, mesh_storage, conten
     [
         ("name,ip_adress,site\na,10.0.0.1,x\n", {}, "nearest known column is 'ip_address'"),
         ("nmae,ip_address,site\na,10.0.0.1,x\n", {}, "nearest known column is 'name'"),
+        ("Asset,Kind\nr1,router\nr2,switch\nr3,switch\n", {}, "--column name=HEADER"),
+        ("Hostname,IP\na,10.0.0.1\nAsset,Addr\nb,10.0.0.2\n", {}, "separate files"),
+        ("name,ip_address,labels\na,10.0.0.1,site=ams\n", {}, "must be a JSON object"),
+        ([{"Host": "a", "site": {"x": 1}}], {"labels": {"site": "site"}}, "contains an object"),
+        ([{"Host": "a", "site": [{"x": 1}]}], {"labels": {"site": "site"}}, "contains an object"),
         ("name,port\na,1\n", {}, "--lenient"),
         ("Device,Site\na,x\n", {"strict": True}, "required for a new node"),
         (graphml(TWO + '<edge source="a" target="c"/>'), {"strict": True}, "no node 'c'"),
@@ -203,3 +214,80 @@ def test_workbook_is_limited_by_its_unpacked_size(tmp_path):
         archive.writestr("xl/sharedStrings.xml", bytes(MAX_BYTES["xlsx"] + 1))
     with pytest.raises(InvalidInputError, match="unpacked workbook is larger"):
         topology.read_file(tmp_path / "a.xlsx")
+
+
+@pytest.mark.parametrize("name", ["ap", "x" * 255], ids=["short", "longest"])
+@pytest.mark.parametrize("remaining", [(2, 3), (3,), (3, 1)])
+def test_suffixes_survive_removed_rows(load, name, remaining):
+    def inventory(numbers):
+        return "Host,IP\n" + "".join(f"{name},10.0.0.{number}\n" for number in numbers)
+
+    load(inventory((1, 2, 3)))
+    assert load(inventory(remaining)).nodes == Counts(0, 0, len(remaining))
+
+
+def test_link_follows_a_node_to_its_stored_suffix(load, mesh_storage):
+    load("Host,IP,mesh\na,10.0.0.1,m\na,10.0.0.2,m\n")
+    load("Host,IP,mesh\na,10.0.0.2,m\nb,10.0.0.3,m\n", "From,To\na,b\n")
+    assert links(mesh_storage) == [("a (2)", "b", False)]
+
+
+def test_link_to_a_repeated_name_causes_a_warning(load):
+    result = load("Host\na\na\nb\nc\n", "From,To\na,b\nc,a\nb,c\n")
+    assert any("attached 2 routes to the first" in warning for warning in result.warnings)
+
+
+def test_nodes_of_several_files_are_merged_only_with_the_same_id(load, mesh_storage):
+    result = load("Id,Label\n1,a\n", "Id,Label\n2,a\n", "Id,Label\n2,a\n", "From,To\n1,2\n")
+    assert (result.nodes.added, links(mesh_storage)) == (2, [("a", "a (2)", False)])
+
+
+def test_chosen_column_identifies_the_header(load, mesh_storage):
+    load("Asset,Kind,State\nr1,router,ID\nr2,switch,WA\n", columns={"name": "Asset"})
+    assert addresses(mesh_storage).keys() == {"r1", "r2"}
+
+
+def test_word_among_ip_addresses_causes_a_warning(load):
+    result = load("Hostname,IP\na,10.0.0.1\nAsset,Where\nb,10.0.0.2\n")
+    assert result.warnings == ("found a word instead of an IP address for 1 node (line 3)",)
+
+
+@pytest.mark.parametrize("start", ["10.0.0.1", "10.0.0.1,router", "router"])
+def test_missing_header_reveals_no_password(load, start):
+    with pytest.raises(InvalidInputError, match="no header") as raised:
+        load(f"r1,{start},admin,hunter2\nr2,{start},admin,hunter2\n")
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "name,ip_address,Labels\na,a,\n",
+        "name,ip_address,labels,Site\na,a,,x\n",
+        {"devices": [{"name": "a", "ip_address": "a", "labels": {"x": "y"}}]},
+    ],
+)
+def test_labels_of_another_tool_apply_only_on_request(load, mesh_storage, content):
+    mesh_storage.nodes.add(Node(name="a", ip_address="a", labels={"site": "ams"}))
+    assert load(content).nodes == Counts(0, 0, 1)
+    assert load(content, columns={"labels": "labels"}).nodes == Counts(0, 1, 0)
+
+
+def test_label_joins_a_list(load, mesh_storage):
+    load([{"Host": "a", "tags": ["x", 1.5, True]}], labels={"tags": "tags"})
+    assert mesh_storage.nodes.first().labels == {"tags": "x,1.5,true"}
+
+
+def test_json_is_limited_by_its_values_and_columns(load):
+    with pytest.raises(InvalidInputError, match="JSON values"):
+        load("[" + "[[0.1]]," * (limits.MAX_JSON_VALUES // 5))
+    with pytest.raises(InvalidInputError, match="different keys"):
+        load({"nodes": [dict.fromkeys(range(limits.MAX_JSON_COLUMNS + 1))]})
+
+
+def test_dense_export_fits_its_share_of_the_json_values(load, mesh_storage, monkeypatch):
+    labels = dict.fromkeys("abcdefghijklmnopqrstuvwxyz0123456789", "")
+    mesh_storage.nodes.add(Node(name="a", ip_address="a", description='",[{' * 10, labels=labels))
+    text = topology.export_text(mesh_storage, format="json").text
+    monkeypatch.setattr(limits, "MAX_JSON_VALUES", limits.MAX_JSON_VALUES * len(text) // MAX_BYTES["json"])
+    assert load(text).nodes == Counts(0, 0, 1)
