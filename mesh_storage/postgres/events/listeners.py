@@ -50,6 +50,9 @@ _NO_LISTENERS = Listeners(
     defaultdict(list), on_checkout=False, on_transaction=False, on_statement=False, per_caller=None
 )
 
+_CONNECTION_CLASS = vars(Connection)
+"""A live view of the class attributes. SQLAlchemy 2.0 adds `_has_events` only when a listener is registered."""
+
 
 class ListenerTracker:
     """Tracks the listeners that apply to one engine, including those that are registered later."""
@@ -77,7 +80,7 @@ class ListenerTracker:
 
         SQLAlchemy does not announce new listeners. Every repository call makes this check, so it has to be fast.
         """
-        has_events = self._engine._has_events or self._dialect._has_events or Connection._has_events  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        has_events = self._engine._has_events or self._dialect._has_events or _CONNECTION_CLASS.get("_has_events")  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         # A pool has no such flag. Its class may have the library's own listener from `models/alembic_hooks.py`.
         if not has_events and len(self._checkout) == self._own_checkouts and not any(self._other_pool_queues):
             return _NO_LISTENERS
