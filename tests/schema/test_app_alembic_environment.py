@@ -291,7 +291,7 @@ def test_upgrade_ignores_application_revision_with_same_id_as_library_revision(u
     run(service, url, "alembic stamp 0001")
     with psycopg.connect(url) as connection:
         legacy.create(connection)
-    assert "current none" in run(service, url, "mesh-storage schema || true")
+    assert "current none" in run(service, url, "python -m mesh_storage schema || true")
     schema.upgrade(url)
     assert (rows(url, OURS), rows(url, THEIRS)) == ([(schema.head(),)], [("0001",)])
 
