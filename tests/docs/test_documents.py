@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from io import StringIO
-from itertools import pairwise, zip_longest
+from itertools import zip_longest
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import psycopg
 import pytest
@@ -39,7 +42,8 @@ class Block(NamedTuple):
     """A fenced code block in the documentation.
 
     Options after the language control how the block runs. `no-run` skips the block. `checkout` runs it in the project
-    directory, which has the Alembic configuration, instead of an empty directory.
+    directory, which has the Alembic configuration, instead of an empty directory. `continued` runs a Python block in
+    the same program as the previous Python block of its page.
 
     A `text` block that follows with only blank lines in between is the block's expected `output`. For a subprocess,
     that includes standard error.
@@ -96,33 +100,64 @@ def test_output_comparison_ignores_only_ids_and_times() -> None:
         check_output(block, "node_01ARZ3NDEKTSV4RRFFQ69G5FAV  1 s ago   443\n")
 
 
+WALKTHROUGHS = {"guide.md", "long-polling.md"}
+"""The pages whose blocks share files or a server. Each has its own test."""
+CHANGES_PROCESS = re.compile(r"^class \w+\((Base|Node)\)|^@event.listens_for\(Engine, .begin", re.MULTILINE)
+"""Matches the examples that need a subprocess, because their model or tenant listener would stay registered."""
+END_OF_BLOCK = "--- end of block ---"
+RUNNABLE = [block for block in BLOCKS if block.language != "text" and "no-run" not in block.options]
+
+
 def running(language: str) -> list[Block]:
-    return [block for block in BLOCKS if block.language == language and "no-run" not in block.options]
+    return [block for block in RUNNABLE if block.language == language and block.document not in WALKTHROUGHS]
+
+
+def collect_programs() -> list[list[Block]]:
+    """Group each Python block with the blocks that continue it."""
+    programs: list[list[Block]] = []
+    for block in running("python"):
+        if "continued" in block.options:
+            assert programs[-1][0].document == block.document, block
+            programs[-1].append(block)
+        else:
+            programs.append([block])
+    return programs
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using `httpx` with `starlette.testclient` is deprecated")
-@pytest.mark.parametrize("block", [each for each in running("python") if each.document != "guide.md"], ids=str)
+@pytest.mark.parametrize("program", collect_programs(), ids=lambda program: str(program[0]))
 def test_documented_python_examples_run(
-    block: Block, mesh_storage: MeshStorage, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    program: list[Block], mesh_storage: MeshStorage, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("REDIS_URL", redis_url)
-    code = "\n" * block.line + block.text  # Make tracebacks show the document's line numbers.
-    # Use a subprocess, because the model would stay registered in this process's metadata.
-    if re.search(r"^class \w+\((Base|Node)\)", code, re.MULTILINE):
-        status, said = run("python", "-c", code, cwd=tmp_path)
+    code = ""
+    for block in program:
+        code += "\n" * (block.line - code.count("\n"))  # Make tracebacks show the document's line numbers.
+        code += f"{block.text}print({END_OF_BLOCK!r})\n"
+    if CHANGES_PROCESS.search(code):
+        status, said = run("python", "-u", "-c", code, cwd=tmp_path)
         assert status == 0, said
-        check_output(block, said)
-        return
-    with redirect_stdout(StringIO()) as printed:
-        exec(compile(code, block.document, "exec"), {"storage": mesh_storage, "__name__": "document"})  # noqa: S102
-    check_output(block, printed.getvalue())
+    else:
+        names: dict[str, Any] = {"storage": mesh_storage, "__name__": "document"}
+        with redirect_stdout(StringIO()) as printed:
+            exec(compile(code, program[0].document, "exec"), names)  # noqa: S102
+            for name, function in names.items():
+                if name.startswith("test_"):
+                    function(mesh_storage)
+        said = printed.getvalue()
+    for block, output in zip(program, said.split(f"{END_OF_BLOCK}\n")[:-1], strict=True):
+        check_output(block, output)
 
 
-GUIDE = [block for block in BLOCKS if block.document == "guide.md"]
-STEPS = [(code, printed) for code, printed in pairwise(GUIDE) if printed.language == "text"]
-(WEB,) = [block for block in GUIDE if not any(block in step for step in STEPS)]
+def save_program(block: Block, directory: Path) -> Path:
+    """Save a Python block under the file name in its first line."""
+    path = directory / block.text.splitlines()[0].removeprefix("# ")
+    path.write_text(block.text)
+    return path
+
+
 ASKING = """
 from fastapi.testclient import TestClient
 from web import app, storage
@@ -137,16 +172,44 @@ print(ask("/nodes").status_code)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("code", "printed"), STEPS, ids=str)
-def test_guide_examples_print_documented_output(code: Block, printed: Block, tmp_path: Path) -> None:
-    assert run("python", "-c", code.text, cwd=tmp_path) == (0, printed.text)
-    if code.text.startswith("# monitor.py"):
-        assert run("python", "-c", code.text, cwd=tmp_path) == (0, printed.text)
-        (tmp_path / "web.py").write_text(WEB.text)
+def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("MESH_STORAGE_URL", raising=False)
+    deploy, *steps, monitor, web = [block for block in RUNNABLE if block.document == "guide.md"]
+    status, said = run("bash", "-euc", deploy.text, cwd=tmp_path)
+    assert status == 0, said
+    assert (tmp_path / "data").is_dir()
+    with MeshStorage.open(f"embedded:{tmp_path / 'data'}"):  # Keep the server running between the steps.
+        for step in [*steps, monitor, monitor]:  # The monitor must also work after a restart.
+            assert run("python", save_program(step, tmp_path), cwd=tmp_path) == (0, step.output)
+        save_program(web, tmp_path)
         status, said = run("python", "-W", "ignore", "-c", ASKING, cwd=tmp_path)
-        found, *others = said.splitlines()
-        assert (status, others) == (0, ["['gw-3']", "422 422", "503"])
-        assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
+    found, *others = said.splitlines()
+    assert (status, others) == (0, ["['gw-3']", "422 422", "503"])
+    assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("curl"), reason="the example needs curl")
+def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None:
+    service, start, device, calls = [block for block in RUNNABLE if block.document == "long-polling.md"]
+    save_program(service, tmp_path)
+    environment = {**os.environ, "UVICORN_PORT": "0"}
+    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    command = ["env", *start.text.split()]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stderr
+            log = ""
+            while not (address := re.search(r"http://127\.0\.0\.1:\d+", log)):
+                line = server.stderr.readline()
+                assert line, log
+                log += line
+            documented = "http://127.0.0.1:8000"
+            (tmp_path / "device.py").write_text(device.text.replace(documented, address[0]))
+            script = calls.text.replace(documented, address[0])
+            assert run("bash", "-euc", script, cwd=tmp_path, no_proxy="127.0.0.1") == (0, calls.output)
+        finally:
+            server.terminate()
 
 
 @pytest.mark.slow
@@ -165,7 +228,7 @@ def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, 
 def test_doc_code_blocks_use_only_known_languages_and_options() -> None:
     for block in BLOCKS:
         assert block.language in {"python", "console", "text"}, block
-        assert set(block.options) <= {"no-run", "checkout"}, block
+        assert set(block.options) <= {"no-run", "checkout", "continued"}, block
     fences = [line for path in DOCUMENTS for line in path.read_text().splitlines() if line.lstrip().startswith("```")]
     assert len(fences) == 2 * len(BLOCKS)
 
