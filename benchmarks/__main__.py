@@ -11,28 +11,29 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from benchmarks import (
+from benchmarks.harness import charts
+from benchmarks.harness.comparison import Workload, compare
+from benchmarks.harness.database import durable_database
+from benchmarks.harness.report import Report
+from benchmarks.workloads import (
     bulk,
     caching,
     delivery,
     direct_calls,
     growth,
+    listeners,
     long_polls,
     nodes,
-    own_tables,
-    picture,
     raft,
     single,
     startup,
     telemetry,
     threads,
     versions,
+    watched_tables,
     watching,
 )
-from benchmarks.contest import Workload, compare
-from benchmarks.database import durable_database
-from benchmarks.limits import FACTS
-from benchmarks.report import Report
+from benchmarks.workloads.limits import MEASUREMENTS
 
 ROWS = 200_000
 QUICK_ROWS = 2_000
@@ -43,20 +44,27 @@ def main(arguments: list[str] | None = None) -> None:
     given = _parser().parse_args(arguments)
     rounds = given.rounds or (1 if given.quick else 7)
     workloads = [one for one in _workloads() if given.only in one.name]
-    parts = {**FACTS, **long_polls.FACTS, **watching.FACTS, **telemetry.FACTS, **caching.FACTS, **delivery.FACTS}
-    parts |= {**own_tables.FACTS, **raft.FACTS}
-    facts = {name: fact for name, fact in parts.items() if given.only in name}
+    parts = {
+        **MEASUREMENTS,
+        **long_polls.MEASUREMENTS,
+        **watching.MEASUREMENTS,
+        **telemetry.MEASUREMENTS,
+        **caching.MEASUREMENTS,
+        **delivery.MEASUREMENTS,
+    }
+    parts |= {**watched_tables.MEASUREMENTS, **raft.MEASUREMENTS, **listeners.MEASUREMENTS}
+    measurements = {name: measurement for name, measurement in parts.items() if given.only in name}
     report = Report(quick=given.quick)
     step = partial(_step, report, given.json)
     with durable_database() as database:
-        if workloads or facts:
+        if workloads or measurements:
             database.fill(QUICK_ROWS if given.quick else ROWS)
             for workload in workloads:
                 with step(workload.name):
                     report.comparisons += compare(workload, database, rounds, quick=given.quick)
-            for name, fact in facts.items():
+            for name, measurement in measurements.items():
                 with step(name):
-                    report.facts[name] = fact(database)
+                    report.measurements[name] = measurement(database)
             print(report.comparison_text(), flush=True)
         if given.only in "growth" and _sizes(given):
             with step("growth"):
@@ -67,7 +75,7 @@ def main(arguments: list[str] | None = None) -> None:
             report.node_listings = nodes.measure_listings([QUICK_ROWS] if given.quick else nodes.SIZES)
             print(f"\n{nodes.table(report.node_listings)}")
     if given.picture is not None and report.growth:
-        given.picture.write_text(picture.draw(report.growth))
+        given.picture.write_text(charts.draw(report.growth))
     if report.failures:
         sys.exit(f"failed benchmarks: {'; '.join(report.failures)}")
 
@@ -105,11 +113,11 @@ def _workloads() -> list[Workload]:
         *startup.WORKLOADS,
     ]
     try:
-        from benchmarks import aio, own_models
+        from benchmarks.workloads import aio, application_models
     except ImportError as error:
         print(f"skipping asyncio: {error}")
     else:
-        found += [*aio.WORKLOADS, *own_models.WORKLOADS]
+        found += [*aio.WORKLOADS, *application_models.WORKLOADS]
     return [*found, *delivery.WORKLOADS]  # The delivery workloads run last, because they truncate the messages table.
 
 

@@ -10,12 +10,13 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from datetime import timedelta
 from pathlib import Path
 
-from benchmarks import markdown
-from benchmarks.database import Database, durable_database
-from benchmarks.samples import CONTENT, NODE_STATE, new_number
+from ulid import ULID
+
+from benchmarks.harness import markdown
+from benchmarks.harness.database import Database, durable_database
+from benchmarks.harness.samples import CONTENT, NODE_STATE
 from mesh_storage import Message, Node
 from mesh_storage.aio import AsyncMeshStorage
 
@@ -24,7 +25,6 @@ _BATCH = 1_000
 _CLAIMED = 50
 _TASKS = 256
 _NODES = 50_000
-_RECEIVER = "capacity"
 _DAY_S = 86_400
 _GIB = 2**30
 
@@ -63,40 +63,39 @@ def measure(database: Database, seconds: float) -> Measured:
     """Measure heartbeats and messages for `seconds` each, starting with empty tables and a fresh checkpoint."""
     storage = database.storage
 
-    def register(nodes: Sequence[int]) -> None:
-        with storage.begin() as uow:
-            uow.nodes.add_many(Node(name=f"capacity-{n}", ip_address="10.0.0.1") for n in nodes)
-            uow.node_states.put_many({f"capacity-{n}": NODE_STATE for n in nodes})
+    node_ids: list[str] = []
 
-    def deliver(nodes: Sequence[int]) -> None:
+    def register(numbers: Sequence[int]) -> None:
         with storage.begin() as uow:
-            uow.messages.send_many(
-                Message(id=f"capacity-{next(new_number)}", from_node="a", to_node=_RECEIVER, content=CONTENT)
-                for _ in nodes
-            )
-        for _ in nodes[::_CLAIMED]:
-            with storage.begin() as uow:
-                claimed = uow.messages.claim(_RECEIVER, limit=_CLAIMED, lease=timedelta(minutes=10))
-            with storage.begin() as uow:
-                uow.messages.ack(claimed)
+            nodes = uow.nodes.add_many(Node(name=f"gateway-{number}", ip_address="10.0.0.1") for number in numbers)
+            uow.node_states.put_many({node.id: NODE_STATE for node in nodes})
+        node_ids.extend(node.id for node in nodes)
+
+    def deliver() -> None:
+        # Full-length ids and scattered receivers make the indexes as large as they are in a real fleet.
+        receivers = random.sample(node_ids, _BATCH)
+        storage.messages.send_many(
+            Message(id=str(ULID()), from_node=node_ids[0], to_node=receiver, content=CONTENT) for receiver in receivers
+        )
+        for start in range(0, _BATCH, _CLAIMED):
+            claimed = storage.messages.claim(receivers[start : start + _CLAIMED], limit=_CLAIMED, lease=600)
+            storage.messages.ack(claimed)
 
     database.fill(0)
-    parts = [range(start, start + _BATCH) for start in range(0, _NODES, _BATCH)]
-    for each in parts:
-        register(each)
+    for start in range(0, _NODES, _BATCH):
+        register(range(start, start + _BATCH))
     node_bytes = _size(database, "nodes", "mesh_node_state") / _NODES
-    heartbeat_wal = asyncio.run(_heartbeats(database, seconds))
+    heartbeat_wal = asyncio.run(_heartbeats(database, node_ids, seconds))
     before = _size(database, "mesh_messages")
-    begun = next(new_number)
-    message_wal = _repeat(database, deliver, parts, seconds)
-    message_bytes = (_size(database, "mesh_messages") - before) / (next(new_number) - begun - 1)
+    message_wal = _repeat(database, deliver, seconds)
+    message_bytes = (_size(database, "mesh_messages") - before) / storage.messages.count()
     return Measured(node_bytes, message_bytes, heartbeat_wal, message_wal)
 
 
-async def _heartbeats(database: Database, seconds: float) -> float:
+async def _heartbeats(database: Database, node_ids: Sequence[str], seconds: float) -> float:
     """Make one direct call per heartbeat, and return the WAL bytes per heartbeat."""
     # Nodes do not report in the order of their rows.
-    names = itertools.cycle([f"capacity-{n}" for n in random.sample(range(_NODES), _NODES)])
+    names = itertools.cycle(random.sample(node_ids, len(node_ids)))
 
     async def caller(deadline: float) -> int:
         done = 0
@@ -116,17 +115,15 @@ async def _heartbeats(database: Database, seconds: float) -> float:
         return (_wal(database) - wal) / done
 
 
-def _repeat(
-    database: Database, work: Callable[[Sequence[int]], None], parts: Sequence[Sequence[int]], seconds: float
-) -> float:
-    """Repeat `work` on batches of 1,000 items, and return the WAL bytes per item."""
-    work(parts[0])
-    begun, wal, done = time.perf_counter(), _wal(database), 0
-    for part in itertools.cycle(parts):
-        work(part)
-        done += len(part)
-        if time.perf_counter() - begun >= seconds:
-            break
+def _repeat(database: Database, work: Callable[[], None], seconds: float) -> float:
+    """Repeat `work`, which handles one batch, and return the WAL bytes per item."""
+    work()
+    wal = _wal(database)
+    deadline = time.perf_counter() + seconds
+    done = 0
+    while not done or time.perf_counter() < deadline:
+        work()
+        done += _BATCH
     return (_wal(database) - wal) / done
 
 

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import psycopg
 
-from benchmarks import markdown
-from benchmarks.distributed_client import NODES, OPERATIONS
 from benchmarks.fleet.server import LocalServers, create_database, start_citus
-from benchmarks.samples import NODE_STATE
+from benchmarks.harness import markdown
+from benchmarks.harness.samples import NODE_STATE
+from benchmarks.workloads.distributed_client import NODES, OPERATIONS
 from mesh_storage import MeshStorage, schema
 from tools.citus_cluster import ClusterError
 
@@ -46,7 +46,7 @@ def measure(servers: LocalServers, releases: Mapping[str, Path], tasks: int, sec
                 connection.execute("TRUNCATE mesh_messages, mesh_deliveries, mesh_outcomes")
                 connection.execute("VACUUM (FULL, ANALYZE) mesh_node_state")
             output = subprocess.check_output(
-                [sys.executable, "-m", "benchmarks.distributed_client"],
+                [sys.executable, "-m", "benchmarks.workloads.distributed_client"],
                 input=json.dumps({"url": url, "pids": servers.pids, "tasks": tasks, "seconds": seconds}).encode(),
                 cwd=directory,
                 env={**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{ROOT}"},

@@ -26,12 +26,13 @@ from uuid import uuid4
 
 from ulid import ULID
 
-from benchmarks import processes
-from benchmarks.database import Database, durable_database
-from benchmarks.samples import CONTENT
+from benchmarks.harness import processes
+from benchmarks.harness.database import Database, durable_database
+from benchmarks.harness.samples import CONTENT
 from mesh_storage import Message
 
-_SENDERS, _RECEIVERS = 50, 47
+_SENDERS = 50
+_RECEIVERS = 47
 _NODE = "node-7"
 _BEGINNING = 1_700_000_000
 _MESSAGES_PER_SECOND = 100
@@ -176,7 +177,9 @@ class Run:
     @contextmanager
     def _measured(self) -> Generator[Cost]:
         """Yield a `Cost` object that is filled in when the block exits."""
-        cost, started, cpu = Cost(), time.perf_counter(), self._cpu()
+        cost = Cost()
+        started = time.perf_counter()
+        cpu = self._cpu()
         processes.forget_peak()
         yield cost
         cost.seconds = time.perf_counter() - started
@@ -225,7 +228,9 @@ class Run:
 
     def _purge(self, number: int) -> tuple[int, float]:
         """Purge the oldest messages, and return the number deleted and the duration of the slowest unit of work."""
-        before, slowest, purged = _timestamp(self._first + number), 0.0, 0
+        before = _timestamp(self._first + number)
+        slowest = 0.0
+        purged = 0
         while True:
             started = time.perf_counter()
             with self._storage.begin() as uow:

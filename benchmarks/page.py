@@ -1,6 +1,6 @@
 """Write the results of a benchmark run into the tables and charts of docs/performance.md.
 
-    python -m benchmarks.page [RESULTS] [--page FILE]
+    python -m benchmarks.page [RESULTS] [--page FILE] [--targets FILE]
 
 RESULTS is a file written by `python -m benchmarks --json`. If the run lacks a result that a table or a chart needs,
 that table or chart is left unchanged, and the command reports it and exits with status 1.
@@ -15,17 +15,18 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from benchmarks import markdown, nodes, picture
-from benchmarks.contest import Comparison
-from benchmarks.direct_calls import ASYNCPG, PSYCOPG, UNBATCHED
-from benchmarks.report import MissingResultError, Report
+from benchmarks.harness import charts, markdown
+from benchmarks.harness.comparison import Comparison
+from benchmarks.harness.report import MissingResultError, Report
+from benchmarks.workloads import listeners, nodes
+from benchmarks.workloads.direct_calls import ASYNCPG, PSYCOPG, UNBATCHED
 
 _Results = TypeVar("_Results")
 
 RESULTS = Path(__file__).with_name("results.json")
 PAGE = Path(__file__).parents[1] / "docs" / "performance.md"
 _NOT_MEASURED = "n/a"
-_NOT_IN_CALLS_TABLE = ("direct:", "import ", "own model:", "fallback:", "queue:")
+_NOT_IN_CALLS_TABLE = ("direct:", "import ", "application model:", "fallback:", "queue:")
 _MODEL_CALLS = {
     "get": ("get", "get"),
     "add": ("add", "add"),
@@ -33,7 +34,7 @@ _MODEL_CALLS = {
     "a page of 50 with three criteria": ("a page of 50 by three criteria", "a page of 50"),
     "add 1,000, per object": ("add 1,000", "add 1,000"),
 }
-"""Maps a row's label to the names of its "own model:" workload and its "fallback:" workload."""
+"""Maps a row's label to the names of its "application model:" workload and its "fallback:" workload."""
 _MEASUREMENTS = {
     "long polls": {
         "direct: long polls, server CPU": ("server CPU while no messages are sent", "{:.2f}% of a core"),
@@ -71,17 +72,27 @@ _MEASUREMENTS = {
         ),
         "queue: idle": ("an idle consumer for 1,000 receivers", "{:.2f}% of a core"),
     },
+    "listeners": {f"listener: {name}": (f"`{name}`", "{:.1f}") for name in listeners.EVENTS},
+    "telemetry": {
+        "telemetry: call": ("metrics of a call", "{:.0f} µs"),
+        "telemetry: unit of work": ("metrics of a unit of work with one call", "{:.0f} µs"),
+        "telemetry: collected": ("metrics of a call, including their collection", "{:.0f} µs"),
+        "telemetry: span": ("metrics and span of a call", "{:.0f} µs"),
+    },
     "watched tables": {
-        "own tables: update": ("server CPU for a single update, relative to the library table", "{:.1f}"),
-        "own tables: insert": ("server CPU for an `INSERT` of 50,000 rows, relative to the library table", "{:.1f}"),
+        "watched tables: update": ("server CPU for a single update, relative to the library table", "{:.1f}"),
+        "watched tables: insert": (
+            "server CPU for an `INSERT` of 50,000 rows, relative to the library table",
+            "{:.1f}",
+        ),
     },
 }
 """For each table of measurements, maps the name of a measurement to its label and the format of its value."""
 
 
-def _optional(report: Report, workload: str, rival: str, cell: Callable[[Comparison], str]) -> str:
+def _optional(report: Report, workload: str, baseline: str, cell: Callable[[Comparison], str]) -> str:
     """Format the comparison with a baseline that is measured only if it is installed."""
-    found = [each for each in report.comparisons if (each.workload, each.rival) == (workload, rival)]
+    found = [each for each in report.comparisons if (each.workload, each.baseline) == (workload, baseline)]
     return cell(found[0]) if found else _NOT_MEASURED
 
 
@@ -98,12 +109,12 @@ def _direct_calls(report: Report) -> str:
         [
             each.workload.removeprefix("direct: "),
             f"{1e6 / each.wall_ours:,.0f}",
-            f"{1e6 / each.wall_rival:,.0f}",
+            f"{1e6 / each.wall_baseline:,.0f}",
             _throughput(each),
-            *(_optional(report, each.workload, rival, _throughput) for rival in (ASYNCPG, UNBATCHED)),
+            *(_optional(report, each.workload, baseline, _throughput) for baseline in (ASYNCPG, UNBATCHED)),
         ]
         for each in report.comparisons
-        if each.rival == PSYCOPG
+        if each.baseline == PSYCOPG
     ]
     head = ["Workload", "mesh_storage, calls/s", "psycopg pool, calls/s", "Relative to the psycopg pool"]
     return markdown.table([*head, "Relative to asyncpg", f"Relative to `{UNBATCHED}`"], _required(rows, "direct calls"))
@@ -113,8 +124,8 @@ def _calls(report: Report) -> str:
     rows = [
         [
             each.workload,
-            each.rival,
-            f"{each.cpu_ours:.1f} / {each.cpu_rival:.1f}",
+            each.baseline,
+            f"{each.cpu_ours:.1f} / {each.cpu_baseline:.1f}",
             f"{each.cpu_ratio:.2f}",
             _throughput(each),
         ]
@@ -131,8 +142,8 @@ def _startup(report: Report) -> str:
             "CPU of importing `MeshStorage`, relative to SQLAlchemy's ORM with its PostgreSQL dialect",
             f"{report.comparison('import mesh_storage').cpu_ratio:.2f}",
         ],
-        ["memory for streaming all messages", f"{report.fact('memory of streaming').value:.2f} MiB"],
-        ["opening `memory:` until the first result", f"{report.fact('open memory:').value:.1f} s"],
+        ["memory for streaming all messages", f"{report.measurement('memory of streaming').value:.2f} MiB"],
+        ["opening `memory:` until the first result", f"{report.measurement('open memory:').value:.1f} s"],
     ]
     return markdown.table(["Measurement", "Result"], rows, text_columns=2)
 
@@ -150,13 +161,13 @@ def _growth(report: Report) -> str:
 def _application_models(report: Report) -> str:
     rows = []
     for label, (name, _) in _MODEL_CALLS.items():
-        first = report.comparison(workload := f"own model: {name}")
+        first = report.comparison(workload := f"application model: {name}")
         rows.append(
             [
                 label,
                 f"{first.cpu_ours:,.0f}",
-                f"{first.cpu_ratio:.2f} × {'`uow.nodes`' if first.rival == 'uow.nodes' else 'plain psycopg'}",  # noqa: RUF001
-                f"{report.comparison(workload, 'SQLAlchemy AsyncSession').cpu_rival:,.0f}",
+                f"{first.cpu_ratio:.2f} × {'`uow.nodes`' if first.baseline == 'uow.nodes' else 'plain psycopg'}",  # noqa: RUF001
+                f"{report.comparison(workload, 'SQLAlchemy AsyncSession').cpu_baseline:,.0f}",
                 _optional(report, workload, "advanced-alchemy", lambda each: f"{1 / each.cpu_ratio:.1f}"),
             ]
         )
@@ -179,14 +190,17 @@ def _queues(report: Report) -> str:
     rows = []
     for label, batch in (("in batches of 50", 50), ("one at a time", 1)):
         plain = report.comparison(workload := f"queue: claim and acknowledge by {batch}, 4 processes")
-        ratios = [_optional(report, workload, rival, _throughput) for rival in (plain.rival, *peers, "its own consume")]
+        ratios = [
+            _optional(report, workload, baseline, _throughput)
+            for baseline in (plain.baseline, *peers, "its own consume")
+        ]
         rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios])
     head = ["Claim and acknowledge", "Client CPU per message, µs", "Plain psycopg on the same tables"]
     return markdown.table([*head, *peers, "`consume`"], rows)
 
 
 def _measurements(name: str, report: Report) -> str:
-    rows = [[label, form.format(report.fact(key).value)] for key, (label, form) in _MEASUREMENTS[name].items()]
+    rows = [[label, form.format(report.measurement(key).value)] for key, (label, form) in _MEASUREMENTS[name].items()]
     return markdown.table(["Measurement", "Result"], rows, text_columns=2)
 
 
@@ -209,14 +223,15 @@ _TABLES: dict[str, Callable[[Report], str]] = {
     **{name: partial(_measurements, name) for name in _MEASUREMENTS},
 }
 _CHARTS: dict[str, Callable[[Report], str]] = {
-    "performance-callers.svg": picture.draw_callers,
-    "performance.svg": lambda report: picture.draw(_required(report.growth, "growth")),
+    "performance-callers.svg": charts.draw_callers,
+    "performance.svg": lambda report: charts.draw(_required(report.growth, "growth")),
 }
 
 
 def update(page: Path, report: Report) -> list[str]:
     """Rewrite the page's generated tables and its charts, and return a message for each one that was skipped."""
-    text, skipped = page.read_text(encoding="utf-8"), []
+    text = page.read_text(encoding="utf-8")
+    skipped = []
     for name, build in (_TABLES | _CHARTS).items():
         try:
             content = build(report)
@@ -238,10 +253,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("results", type=Path, nargs="?", default=RESULTS, help="default: benchmarks/results.json")
     parser.add_argument("--page", type=Path, default=PAGE, metavar="FILE", help="default: docs/performance.md")
+    parser.add_argument("--targets", type=Path, metavar="FILE", help="also update the table of targets in FILE")
     given = parser.parse_args(arguments)
     report = Report.from_json(given.results.read_text(encoding="utf-8"))
     if report.quick:
         parser.error(f"{given.results} comes from a run with --quick, so its results are not meaningful")
+    if given.targets is not None:
+        text = given.targets.read_text(encoding="utf-8")
+        given.targets.write_text(markdown.replace_table(text, "targets", report.format_targets()), encoding="utf-8")
     if problems := [*(f"{name} failed during the run" for name in report.failures), *update(given.page, report)]:
         sys.exit("\n".join(problems))
 

@@ -26,9 +26,9 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from benchmarks import processes
-from benchmarks.database import Database, durable_database
-from benchmarks.samples import CONTENT
+from benchmarks.harness import processes
+from benchmarks.harness.database import Database, durable_database
+from benchmarks.harness.samples import CONTENT
 from mesh_storage import MeshStorage, Message
 
 TABLES = ("mesh_messages", "mesh_deliveries")
@@ -166,7 +166,8 @@ def measure(
                 maintain_memory=processes.peak(maintaining.pid),
                 tables=tables,
             )
-            last, took = now, []
+            last = now
+            took = []
             samples.append(sample)
             progress(_line(sample))
             if now - started >= seconds:

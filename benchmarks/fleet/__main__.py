@@ -42,7 +42,7 @@ def _update_page(path: Path, results: Sequence[report.Result]) -> None:
         path.write_text(projection.update_page(page, results))
     else:
         path.write_text(report.update_page(page, results))
-        path.with_suffix(".svg").write_text(report.draw(results))
+        path.with_suffix(".svg").write_text(report.draw([result for result in results if not result.plan.soak]))
 
 
 def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
@@ -96,8 +96,10 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--url must start with postgresql://")
     if given.page and (given.nodes or not given.json or not given.json.exists()):
         parser.error("--page only reads saved results: pass an existing file as --json, and omit --nodes")
-    if (given.soak or given.overload) and (given.json or not given.nodes):
-        parser.error("--soak and --overload do not measure the capacity: pass --nodes, and omit --json")
+    if (given.soak or given.overload) and not given.nodes:
+        parser.error("--soak and --overload do not search for the capacity: pass --nodes")
+    if given.overload and given.json:
+        parser.error("--overload does not measure the capacity: omit --json")
     if given.soak and (given.url or given.service != ["library"]):
         parser.error("--soak restarts its own server under the library: omit --url and --service")
     _check_cluster_options(parser, given)

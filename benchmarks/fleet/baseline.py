@@ -12,7 +12,7 @@ from psycopg_pool import AsyncConnectionPool
 
 from benchmarks.fleet.library import INITIAL_STATES
 from benchmarks.fleet.plan import LEASE_S, LOST_AFTER_S, Plan, format_node_id
-from benchmarks.samples import CONTENT, encode
+from benchmarks.harness.samples import CONTENT, encode
 
 _TABLES = """
     CREATE TABLE devices (

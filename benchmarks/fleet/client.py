@@ -16,7 +16,6 @@ from typing import Any
 
 import psycopg
 
-from benchmarks import processes
 from benchmarks.fleet.baseline import BaselineService
 from benchmarks.fleet.library import LibraryService
 from benchmarks.fleet.outage import OutageLog, OutageService
@@ -31,6 +30,7 @@ from benchmarks.fleet.plan import (
     format_node_id,
 )
 from benchmarks.fleet.sample import Sample
+from benchmarks.harness import processes
 from mesh_storage import MeshStorageError
 
 SERVICES: dict[str, type[LibraryService | BaselineService]] = {"library": LibraryService, "baseline": BaselineService}

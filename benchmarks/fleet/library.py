@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import psycopg
 
 from benchmarks.fleet.plan import LEASE_S, LOST_AFTER_S, NODE_ID_SQL, RETRY_WITHIN_S, Plan, format_node_id
-from benchmarks.samples import CONTENT
+from benchmarks.harness.samples import CONTENT
 from mesh_storage import Delivery, MeshStorage, Message, schema
 from mesh_storage.aio import AsyncMeshStorage
 

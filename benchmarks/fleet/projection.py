@@ -10,8 +10,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from benchmarks import markdown
 from benchmarks.fleet.report import EventCpu, Result
+from benchmarks.harness import markdown
 
 MARKER = "<!-- generated table: workers -->"
 

@@ -9,12 +9,29 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from benchmarks import markdown
 from benchmarks.fleet.plan import MAX_LATENCY_S, Plan
+from benchmarks.harness import markdown
 
 _NAMES = {"library": "mesh_storage", "baseline": "psycopg pool"}
+_PUBLISHED_COLUMNS = (
+    "Service",
+    "Nodes",
+    "Duration",
+    "Holds",
+    "Command p50",
+    "Command p99",
+    "Heartbeat p99",
+    "Failed calls",
+    "Client CPU",
+    "Memory per waiting node",
+    "Broadcast",
+)
 _COLORS = ("#0b62c4", "#d97706", "#15803d", "#9333ea", "#be123c", "#475569")
-_WIDTH, _LEFT, _RIGHT, _TOP, _BOTTOM = 640, 64, 604, 40, 280
+_WIDTH = 640
+_LEFT = 64
+_RIGHT = 604
+_TOP = 40
+_BOTTOM = 280
 
 
 @dataclass(frozen=True)
@@ -87,9 +104,10 @@ class Result:
         """The name shared by runs that differ only in their size and duration."""
         key = ", ordering key" if self.plan.key else ""
         processes = f", {self.plan.processes} processes" if self.plan.processes > 1 else ""
+        soak = ", with a restart" if self.plan.soak else ""
         names = {None: "", 0: ", single server", 1: ", 1 worker"}
         workers = names.get(self.plan.workers, f", {self.plan.workers} workers")
-        return f"{_NAMES[self.plan.service]}{key}{processes}{workers}"
+        return f"{_NAMES[self.plan.service]}{key}{processes}{workers}{soak}"
 
     def format_cells(self) -> dict[str, str]:
         """Return the figures by column heading."""
@@ -145,7 +163,7 @@ def save(path: Path, result: Result) -> None:
 def update_page(page: str, results: Sequence[Result]) -> str:
     """Return the text of docs/scaling.md with new tables."""
     rows = []
-    for name, runs in _group(results).items():
+    for name, runs in _group([result for result in results if not result.plan.soak]).items():
         failed = min((run.plan.nodes for run in runs if not run.holds), default=math.inf)
         # A lucky run above a size that failed does not raise the capacity.
         held = max((run.plan.nodes for run in runs if run.plan.nodes < failed), default=0)
@@ -153,7 +171,8 @@ def update_page(page: str, results: Sequence[Result]) -> str:
     head = ["Service", "Largest fleet that held", "Smallest fleet that failed"]
     page = markdown.replace_table(page, "capacity", markdown.table(head, rows))
     cells = [result.format_cells() for result in results]
-    return markdown.replace_table(page, "runs", markdown.table([*cells[0]], ([*row.values()] for row in cells)))
+    rows = [[row[heading] for heading in _PUBLISHED_COLUMNS] for row in cells]
+    return markdown.replace_table(page, "runs", markdown.table(_PUBLISHED_COLUMNS, rows))
 
 
 def _group(results: Sequence[Result]) -> dict[str, list[Result]]:

@@ -12,7 +12,6 @@ from typing import TypeVar
 
 import psycopg
 
-from benchmarks import processes
 from benchmarks.fleet.client import COMMAND_PREFIX, SERVICES, Client, serve
 from benchmarks.fleet.outage import count_lost
 from benchmarks.fleet.plan import LEASE_S, RETRY_WITHIN_S, Plan
@@ -27,6 +26,7 @@ from benchmarks.fleet.server import (
     start_citus,
     start_server,
 )
+from benchmarks.harness import processes
 
 T = TypeVar("T")
 

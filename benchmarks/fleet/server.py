@@ -15,7 +15,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import PGconn, Ping
 
-from benchmarks import processes
+from benchmarks.harness import processes
 from mesh_storage.embedded.server import EmbeddedServer
 from tools.citus_cluster import TIMEOUT_S, ClusterError, LocalCluster, citus_database, local_cluster, url_on
 

@@ -21,17 +21,22 @@ from typing import Any, NamedTuple
 
 import pytest
 
-import benchmarks
+import benchmarks.workloads
 from benchmarks import __main__ as command
-from benchmarks import direct_calls, disk, growth, large, limits, page, retention
-from benchmarks.database import durable_database
-from benchmarks.latency_proxy import HOST, latency_proxy
-from benchmarks.report import Report
+from benchmarks import disk, large, page, retention
+from benchmarks.harness.database import durable_database
+from benchmarks.harness.latency_proxy import HOST, latency_proxy
+from benchmarks.harness.measurement import Measurement
+from benchmarks.harness.report import Report
+from benchmarks.workloads import direct_calls, growth
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[2]
-MODULES = [import_module(f"benchmarks.{module.name}") for module in pkgutil.iter_modules(benchmarks.__path__)]
+MODULES = [
+    import_module(f"benchmarks.workloads.{module.name}")
+    for module in pkgutil.iter_modules(benchmarks.workloads.__path__)
+]
 
 
 def documented(module: str) -> list[list[str]]:
@@ -62,9 +67,11 @@ def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: Q
         numbers = [value for value in one.values() if isinstance(value, float)]
         assert len(numbers) == 6
         assert all(0 < number < math.inf for number in numbers), one
-    facts = quick_run.figures["facts"].values()
-    assert len(facts) == len({name for module in MODULES for name in getattr(module, "FACTS", {})})
-    assert all(0 <= fact["value"] < math.inf for fact in facts), facts  # A stream may need no additional memory.
+    measurements = quick_run.figures["facts"].values()
+    assert len(measurements) == len({name for module in MODULES for name in getattr(module, "MEASUREMENTS", {})})
+    assert all(0 <= measurement["value"] < math.inf for measurement in measurements), (
+        measurements
+    )  # A stream may need no additional memory.
 
 
 def test_growth_benchmark_reports_results_and_writes_svg_chart(quick_run: QuickRun) -> None:
@@ -110,19 +117,21 @@ def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: 
 def test_failed_benchmark_does_not_discard_other_results(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     results, saved_before_failure = tmp_path / "results.json", []
 
-    def fail(_database: object) -> limits.Fact:
-        saved_before_failure.extend(Report.from_json(results.read_text()).facts)
+    def fail(_database: object) -> Measurement:
+        saved_before_failure.extend(Report.from_json(results.read_text()).measurements)
         raise RuntimeError
 
-    def succeed(_database: object) -> limits.Fact:
-        return limits.Fact("example", 1.0, "s", limit=2)
+    def succeed(_database: object) -> Measurement:
+        return Measurement("example", 1.0, "s", limit=2)
 
-    monkeypatch.setattr(command, "FACTS", {"example: before": succeed, "example: bad": fail, "example: after": succeed})
+    monkeypatch.setattr(
+        command, "MEASUREMENTS", {"example: before": succeed, "example: bad": fail, "example: after": succeed}
+    )
     with pytest.raises(SystemExit, match=r"failed benchmarks: example: bad$"):
         command.main(["--only", "example:", "--quick", "--json", str(results)])
     assert saved_before_failure == ["example: before"]
     report = Report.from_json(results.read_text())
-    assert (list(report.facts), report.failures) == (["example: before", "example: after"], ["example: bad"])
+    assert (list(report.measurements), report.failures) == (["example: before", "example: after"], ["example: bad"])
 
 
 def test_latency_proxy_delays_both_directions_and_preserves_order() -> None:

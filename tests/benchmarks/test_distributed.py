@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from benchmarks import distributed
-from benchmarks.distributed_client import OPERATIONS
 from benchmarks.fleet import projection, report
 from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.outage import OutageLog, count_lost
 from benchmarks.fleet.plan import Plan
 from benchmarks.fleet.report import EventCpu
 from benchmarks.fleet.server import start_citus, start_server
+from benchmarks.workloads.distributed_client import OPERATIONS
 from mesh_storage import MeshStorage, Message
 from mesh_storage.testing import Databases
 from tests.support.processes import ROOT

@@ -252,7 +252,8 @@ class PgQueuer(Queue):
         driver = importlib.import_module("pgqueuer.adapters.drivers.psycopg").PsycopgDriver
         queries = importlib.import_module("pgqueuer.queries")
         entrypoints = {RECEIVER: queries.EntrypointExecutionParameter(concurrency_limit=0)}
-        done, manager = 0, uuid.uuid4()
+        done = 0
+        manager = uuid.uuid4()
         async with await psycopg.AsyncConnection.connect(**connect, autocommit=True) as connection:
             made = queries.Queries(driver(connection))
             while jobs := await made.dequeue(batch, entrypoints, manager, None, _LEASE):

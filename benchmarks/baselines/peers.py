@@ -10,9 +10,9 @@ from typing import Any
 import sqlalchemy
 from sqlalchemy.orm import Session
 
-from benchmarks.contest import Rival
-from benchmarks.database import Database
-from benchmarks.samples import CONTENT, new_number
+from benchmarks.harness.comparison import Baseline
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import CONTENT, new_number
 from mesh_storage import Message
 from mesh_storage.models import RoutingEntry, StateEntry
 
@@ -20,7 +20,7 @@ _MODELS: dict[str, type[Any]] = {"msg": Message, "key": StateEntry, "dest": Rout
 
 
 @contextmanager
-def store_one(database: Database) -> Generator[list[Rival]]:
+def store_one(database: Database) -> Generator[list[Baseline]]:
     """Store one message per transaction."""
     with _engine(database) as engine:
 
@@ -30,11 +30,11 @@ def store_one(database: Database) -> Generator[list[Rival]]:
                     session.add(_message())
                     session.commit()
 
-        yield [Rival("SQLAlchemy ORM", orm), *_by_repository(engine, lambda repository: repository.add(_message()))]
+        yield [Baseline("SQLAlchemy ORM", orm), *_by_repository(engine, lambda repository: repository.add(_message()))]
 
 
 @contextmanager
-def get_one(database: Database, prefix: str) -> Generator[list[Rival]]:
+def get_one(database: Database, prefix: str) -> Generator[list[Baseline]]:
     """Get one row by its primary key."""
     with _engine(database) as engine:
         model = _MODELS[prefix]
@@ -48,11 +48,11 @@ def get_one(database: Database, prefix: str) -> Generator[list[Rival]]:
                     assert session.get(model, key)
 
         others = _by_repository(engine, lambda repository: repository.get("msg-1"), commit=False)
-        yield [Rival("SQLAlchemy ORM", orm), *(others if model is Message else [])]
+        yield [Baseline("SQLAlchemy ORM", orm), *(others if model is Message else [])]
 
 
 @contextmanager
-def store_many(database: Database, number: int) -> Generator[list[Rival]]:
+def store_many(database: Database, number: int) -> Generator[list[Baseline]]:
     """Store many messages per transaction."""
     with _engine(database) as engine:
 
@@ -65,7 +65,7 @@ def store_many(database: Database, number: int) -> Generator[list[Rival]]:
         def add_many(repository: Any) -> object:
             return repository.add_many([_message() for _ in range(number)])
 
-        yield [Rival("SQLAlchemy ORM", orm), *_by_repository(engine, add_many)]
+        yield [Baseline("SQLAlchemy ORM", orm), *_by_repository(engine, add_many)]
 
 
 @contextmanager
@@ -81,7 +81,7 @@ def _message() -> Message:
     return Message(id=f"new-{next(new_number)}", from_node="node-a", to_node="node-b", content=CONTENT)
 
 
-def _by_repository(engine: sqlalchemy.Engine, work: Callable[[Any], object], *, commit: bool = True) -> list[Rival]:
+def _by_repository(engine: sqlalchemy.Engine, work: Callable[[Any], object], *, commit: bool = True) -> list[Baseline]:
     """Return a baseline that uses advanced-alchemy's repository, or an empty list if that package is not installed."""
     try:
         module: Any = importlib.import_module("advanced_alchemy.repository")
@@ -96,4 +96,4 @@ def _by_repository(engine: sqlalchemy.Engine, work: Callable[[Any], object], *, 
                 if commit:
                     session.commit()
 
-    return [Rival("advanced-alchemy", round_)]
+    return [Baseline("advanced-alchemy", round_)]

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import mesh_storage
-from benchmarks import processes
-from benchmarks.samples import CONTENT, NODE_STATE, new_number
+from benchmarks.harness import processes
+from benchmarks.harness.samples import CONTENT, NODE_STATE, new_number
 from mesh_storage.aio import AsyncMeshStorage
 
 NODES = [f"node-{number}" for number in range(10_240)]

@@ -9,17 +9,17 @@ from typing import Any
 
 import psycopg
 
-from benchmarks import plain
-from benchmarks.contest import Contest, Rival, Target, Workload
-from benchmarks.database import Database
-from benchmarks.samples import CONTENT, new_number
-from benchmarks.single import new_message
+from benchmarks.baselines import plain
+from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import CONTENT, new_number
+from benchmarks.workloads.single import new_message
 
 THREADS = 8
 
 
 @contextmanager
-def store_message_in_threads(database: Database) -> Generator[Contest]:
+def store_message_in_threads(database: Database) -> Generator[Benchmark]:
     """Store one message per transaction in eight threads, which share a storage or each use a psycopg connection."""
     with ThreadPoolExecutor(THREADS) as executor, ExitStack() as stack:
         connections = [stack.enter_context(database.connection()) for _ in range(THREADS)]
@@ -31,7 +31,7 @@ def store_message_in_threads(database: Database) -> Generator[Contest]:
         def theirs(calls: int) -> None:
             in_all(executor, lambda number: store_by_psycopg(cursors[number], calls // THREADS))
 
-        yield Contest(ours, [Rival("psycopg, 8 threads", theirs, Target(throughput=0.7))])
+        yield Benchmark(ours, [Baseline("psycopg, 8 threads", theirs, Target(throughput=0.7))])
 
 
 def in_all(executor: ThreadPoolExecutor, work: Callable[[int], None]) -> None:

@@ -9,18 +9,18 @@ from typing import Any
 
 import psycopg
 
-from benchmarks import plain
-from benchmarks.contest import Contest, Rival, Target, Workload
-from benchmarks.database import Database
-from benchmarks.samples import CONTENT, new_number
-from benchmarks.threads import THREADS, in_all
+from benchmarks.baselines import plain
+from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import CONTENT, new_number
+from benchmarks.workloads.threads import THREADS, in_all
 from mesh_storage import ConflictError, MeshStorage
 
 _COUNTER = "counter"
 
 
 @contextmanager
-def count_in_threads(database: Database) -> Generator[Contest]:
+def count_in_threads(database: Database) -> Generator[Benchmark]:
     """Increment one key with compare-and-set in eight threads, which share a storage or each use a connection."""
     with database.storage.begin() as uow:
         uow.state.put(_COUNTER, b"0")
@@ -34,7 +34,7 @@ def count_in_threads(database: Database) -> Generator[Contest]:
         def theirs(calls: int) -> None:
             in_all(executor, lambda number: _count_by_psycopg(cursors[number], calls // THREADS))
 
-        yield Contest(ours, [Rival("psycopg, 8 threads", theirs, Target(throughput=0.9))])
+        yield Benchmark(ours, [Baseline("psycopg, 8 threads", theirs, Target(throughput=0.9))])
 
 
 def _count_by_library(storage: MeshStorage, calls: int) -> None:
@@ -62,7 +62,7 @@ def _count_by_psycopg(cursor: psycopg.Cursor[Any], calls: int) -> None:
 
 
 @contextmanager
-def put_beside_triggers(database: Database) -> Generator[Contest]:
+def put_beside_triggers(database: Database) -> Generator[Benchmark]:
     """Compare state writes with and without the version and change log triggers."""
     with ThreadPoolExecutor(THREADS) as executor, database.without_triggers() as bare:
 
@@ -74,9 +74,9 @@ def put_beside_triggers(database: Database) -> Generator[Contest]:
 
             in_all(executor, put)
 
-        yield Contest(
+        yield Benchmark(
             lambda calls: put_all(database.storage, calls),
-            [Rival("mesh_storage without triggers", lambda calls: put_all(bare, calls), Target(throughput=0.85))],
+            [Baseline("mesh_storage without triggers", lambda calls: put_all(bare, calls), Target(throughput=0.85))],
         )
 
 

@@ -1,6 +1,7 @@
 """Compare the throughput of `consume_batches` with a hand-written loop that claims and acknowledges 100 deliveries.
 
-Run `python -m benchmarks.consume_batches`. The handlers do no work, so the ratio shows the consumer's whole overhead.
+Run `python -m benchmarks.workloads.consume_batches`.
+The handlers do no work, so the ratio shows the consumer's whole overhead.
 """
 
 from __future__ import annotations

@@ -8,9 +8,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from statistics import median
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from benchmarks.database import Database
+from pydantic import Field
+
+from benchmarks.harness.database import Database
 
 WARM_UP_CALLS = 20
 
@@ -47,7 +49,7 @@ measurement if the benchmark process cannot measure the cost."""
 
 
 @dataclass(frozen=True)
-class Rival:
+class Baseline:
     """A baseline implementation of the same workload."""
 
     name: str
@@ -56,12 +58,12 @@ class Rival:
 
 
 @dataclass(frozen=True)
-class Contest:
+class Benchmark:
     """The library's implementation of a workload and its baselines. The first baseline is the primary comparison."""
 
     ours: Round
-    rivals: list[Rival]
-    tidy: Callable[[], object] = lambda: None
+    baselines: list[Baseline]
+    cleanup: Callable[[], object] = lambda: None
     """A function that cleans up after a round. Its time is not measured."""
 
 
@@ -70,7 +72,7 @@ class Workload:
     """A benchmark workload and the name under which it is reported."""
 
     name: str
-    open: Callable[[Database], AbstractContextManager[Contest]]
+    open: Callable[[Database], AbstractContextManager[Benchmark]]
     calls: int
     """Number of calls per round."""
     quick_calls: int
@@ -86,17 +88,17 @@ class Workload:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The result of comparing the library with one baseline."""
+    """The result of comparing the library with one baseline. The aliases are the keys in the JSON results."""
 
     workload: str
-    rival: str
+    baseline: Annotated[str, Field(alias="rival")]
     target: Target
     cpu_ours: float
     """The library's median CPU time per item across rounds, in microseconds. The next three fields are also in
     microseconds per item."""
-    cpu_rival: float
+    cpu_baseline: Annotated[float, Field(alias="cpu_rival")]
     wall_ours: float
-    wall_rival: float
+    wall_baseline: Annotated[float, Field(alias="wall_rival")]
     cpu_ratio: float
     """The median of the per-round ratios, which is robust to changes in machine speed."""
     throughput_ratio: float
@@ -117,32 +119,32 @@ def compare(
     """
     calls, turns = (workload.quick_calls, 1) if quick else (workload.calls // workload.turns, workload.turns)
     rounds = min(rounds, workload.max_rounds or rounds)
-    with workload.open(database) as contest:
-        rivals = contest.rivals[:1] if primary_only else contest.rivals
-        sides = [contest.ours, *(rival.round for rival in rivals)]
+    with workload.open(database) as benchmark:
+        baselines = benchmark.baselines[:1] if primary_only else benchmark.baselines
+        sides = [benchmark.ours, *(baseline.round for baseline in baselines)]
         for side in () if quick else sides:  # Warm up, so that statements are prepared and caches are filled.
             side(min(calls * turns, WARM_UP_CALLS))
-            contest.tidy()
-        measured = [_round(contest, sides, calls, range(number, number + turns)) for number in range(rounds)]
+            benchmark.cleanup()
+        measured = [_round(benchmark, sides, calls, range(number, number + turns)) for number in range(rounds)]
     ours, *others = zip(*measured, strict=True)
     per_item = 1e6 / (calls * turns * workload.items)
     return [
         Comparison(
             workload.name,
-            rival.name,
-            rival.target,
+            baseline.name,
+            baseline.target,
             cpu_ours=median(one.cpu for one in ours) * per_item,
-            cpu_rival=median(one.cpu for one in theirs) * per_item,
+            cpu_baseline=median(one.cpu for one in theirs) * per_item,
             wall_ours=median(one.wall for one in ours) * per_item,
-            wall_rival=median(one.wall for one in theirs) * per_item,
+            wall_baseline=median(one.wall for one in theirs) * per_item,
             cpu_ratio=median(one.cpu / other.cpu for one, other in zip(ours, theirs, strict=True)),
             throughput_ratio=median(other.wall / one.wall for one, other in zip(ours, theirs, strict=True)),
         )
-        for rival, theirs in zip(rivals, others, strict=True)
+        for baseline, theirs in zip(baselines, others, strict=True)
     ]
 
 
-def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> list[Sample]:
+def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range) -> list[Sample]:
     """Run one round and return the total cost of each implementation.
 
     The library and the primary baseline alternate, making `calls` calls per turn. The remaining baselines make all of
@@ -158,12 +160,13 @@ def _round(contest: Contest, sides: list[Round], calls: int, turns: range) -> li
         gc.collect(1 if sums[index].wall else 2)
         cost = _measure(sides[index], number)
         sums[index] = Sample(sums[index].cpu + cost.cpu, sums[index].wall + cost.wall)
-        contest.tidy()
+        benchmark.cleanup()
     return sums
 
 
 def _measure(work: Round, calls: int) -> Sample:
-    wall, cpu = time.perf_counter(), time.process_time()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     measured = work(calls)
     sample = Sample(time.process_time() - cpu, time.perf_counter() - wall)
     return measured or sample

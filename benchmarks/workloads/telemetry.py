@@ -10,8 +10,8 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.trace import NoOpTracerProvider
 
-from benchmarks.database import Database
-from benchmarks.limits import Fact
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
 from mesh_storage import MeshStorage, Telemetry
 
 _ROUNDS = 40
@@ -45,7 +45,8 @@ def _measure(
     reader = InMemoryMetricReader()
     tracers = TracerProvider() if spans else NoOpTracerProvider()
     telemetry = Telemetry(MeterProvider([reader]), tracers, statistics=False)
-    with_it, without = list[float](), list[float]()
+    with_it = list[float]()
+    without = list[float]()
     with MeshStorage.open(database.url, telemetry=telemetry) as storage:
         for _ in range(_ROUNDS if database.rows > _QUICK_ROWS else 2):
             for side, costs in ((storage, with_it), (database.storage, without)):
@@ -58,31 +59,35 @@ def _measure(
     return max(0.0, min(with_it) - min(without)) / _CALLS * 1e6
 
 
-def call(database: Database) -> Fact:
+def call(database: Database) -> Measurement:
     """Measure the overhead of metrics per call."""
-    return Fact("telemetry: metrics of a call", _measure(database, _calls), "µs", _LIMIT_US)
+    return Measurement("telemetry: metrics of a call", _measure(database, _calls), "µs", _LIMIT_US)
 
 
-def unit_of_work(database: Database) -> Fact:
+def unit_of_work(database: Database) -> Measurement:
     """Measure the overhead of metrics for a single-call unit of work, which records three additional durations."""
-    return Fact("telemetry: metrics of a unit of work of one call", _measure(database, _units), "µs", 4 * _LIMIT_US)
+    return Measurement(
+        "telemetry: metrics of a unit of work of one call", _measure(database, _units), "µs", 4 * _LIMIT_US
+    )
 
 
-def collected_call(database: Database) -> Fact:
+def collected_call(database: Database) -> Measurement:
     """Measure the overhead of metrics per call, including the cost of collecting the metrics.
 
     In production, the collection normally runs outside the call.
     """
     added = _measure(database, _calls, collecting=True)
-    return Fact("telemetry: metrics of a call, and recording them", added, "µs", 3 * _LIMIT_US)
+    return Measurement("telemetry: metrics of a call, and recording them", added, "µs", 3 * _LIMIT_US)
 
 
-def call_with_span(database: Database) -> Fact:
+def call_with_span(database: Database) -> Measurement:
     """Measure the per-call overhead of metrics plus a span that is created but not exported."""
-    return Fact("telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs", 8 * _LIMIT_US)
+    return Measurement(
+        "telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs", 8 * _LIMIT_US
+    )
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
     "telemetry: call": call,
     "telemetry: unit of work": unit_of_work,
     "telemetry: collected": collected_call,

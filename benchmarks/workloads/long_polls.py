@@ -8,10 +8,10 @@ import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 
-from benchmarks.database import Database
-from benchmarks.limits import Fact
-from benchmarks.processes import backend_cpu
-from benchmarks.samples import CONTENT, new_number
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
+from benchmarks.harness.processes import backend_cpu
+from benchmarks.harness.samples import CONTENT, new_number
 from mesh_storage import Message
 from mesh_storage.aio import AsyncMeshStorage
 
@@ -64,7 +64,7 @@ async def _polling(database: Database) -> AsyncGenerator[tuple[list[str], Arriva
             task.cancel()
 
 
-def server_cpu(database: Database) -> Fact:
+def server_cpu(database: Database) -> Measurement:
     """Measure the CPU usage of the server's client backends while no messages are sent."""
     seconds = _IDLE_S * _scale(database)
 
@@ -76,10 +76,12 @@ def server_cpu(database: Database) -> Fact:
                 after = backend_cpu(connection)
         return sum(used - before.get(pid, 0) for pid, used in after.items())
 
-    return Fact("direct: server CPU for 5,000 idle long polls", 100 * asyncio.run(measure()) / seconds, "%", limit=2)
+    return Measurement(
+        "direct: server CPU for 5,000 idle long polls", 100 * asyncio.run(measure()) / seconds, "%", limit=2
+    )
 
 
-def latency(database: Database) -> Fact:
+def latency(database: Database) -> Measurement:
     """Measure the longest time from calling `send` on a separate storage until the receiver's `claim` returns."""
 
     async def measure() -> float:
@@ -95,10 +97,10 @@ def latency(database: Database) -> Fact:
                 slowest = max(slowest, arrived_at - sent_at)
         return slowest
 
-    return Fact("direct: slowest of 50 messages to 5,000 long polls", asyncio.run(measure()), "s", limit=0.3)
+    return Measurement("direct: slowest of 50 messages to 5,000 long polls", asyncio.run(measure()), "s", limit=0.3)
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
     "direct: long polls, server CPU": server_cpu,
     "direct: long polls, latency": latency,
 }

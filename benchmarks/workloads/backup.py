@@ -84,9 +84,11 @@ def measure(given: argparse.Namespace, home: Path, connect: dict[str, Any]) -> N
     with engine.connect(source.connect) as connection:
         connection.execute(FILL, [given.size, given.rows, given.size])
         connection.execute("VACUUM ANALYZE mesh_messages")
-    jobs, times = given.jobs, dict[str, list[float]]()
+    jobs = given.jobs
+    times = dict[str, list[float]]()
     for _ in range(given.repeat):
-        ours, plain = home / "ours", home / "plain"
+        ours = home / "ours"
+        plain = home / "plain"
         for path in (ours, plain):
             shutil.rmtree(path, ignore_errors=True)
         works: dict[str, Callable[[], object]] = {

@@ -7,8 +7,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from benchmarks.database import Database
-from benchmarks.limits import Fact
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
 
 _POLL_S = 0.1
 _CHANGES = 200
@@ -18,7 +18,7 @@ _QUICK_ROWS = 2_000
 _ROUNDS = 3
 
 
-def latency(database: Database) -> Fact:
+def latency(database: Database) -> Measurement:
     """Measure the median delay between a commit and the watcher seeing the change, at 200 writes per second."""
     sent: dict[str, float] = {}
     delays: list[float] = []
@@ -42,17 +42,17 @@ def latency(database: Database) -> Fact:
             break
     writer.join()
     median = statistics.median(delays) * 1000
-    return Fact("a change is seen, median at poll=0.1", median, "ms", limit=_POLL_S * 1000 / 2 + 5)
+    return Measurement("a change is seen, median at poll=0.1", median, "ms", limit=_POLL_S * 1000 / 2 + 5)
 
 
-def catch_up(database: Database) -> Fact:
+def catch_up(database: Database) -> Measurement:
     """Measure the time to catch up on many changes, relative to reading the same rows with a server-side cursor."""
     with database.storage.begin() as uow:
         cursor = uow.changes.cursor()
         many = _MANY if database.rows > _QUICK_ROWS else _QUICK_ROWS
         uow.state.put_many({f"many/{number}": b"x" * 16 for number in range(many)})
     ours, theirs = zip(*((_watch(database, cursor), _select(database)) for _ in range(_ROUNDS)), strict=True)
-    return Fact("catching up, against a SELECT", min(ours) / min(theirs), "x", limit=2)
+    return Measurement("catching up, against a SELECT", min(ours) / min(theirs), "x", limit=2)
 
 
 def _watch(database: Database, cursor: str) -> float:
@@ -76,4 +76,4 @@ def _select(database: Database) -> float:
     return time.perf_counter() - started
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {"watch: latency": latency, "watch: catching up": catch_up}
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {"watch: latency": latency, "watch: catching up": catch_up}

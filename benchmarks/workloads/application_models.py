@@ -12,14 +12,16 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column
 
-from benchmarks.aio import Arena
-from benchmarks.contest import Contest, Rival, Round, Target, Workload
-from benchmarks.database import Database
-from benchmarks.samples import new_number
+from benchmarks.harness.comparison import Baseline, Benchmark, Round, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import new_number
+from benchmarks.workloads.aio import Arena
 from mesh_storage import Node
 from mesh_storage.models import Base
 
-ROWS, PAGE, MANY = 2_000, 50, 1_000
+ROWS = 2_000
+PAGE = 50
+MANY = 1_000
 
 
 class Own(Base):
@@ -141,7 +143,7 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
     """Build a comparison. If `target` is `_FALLBACK`, event listeners force the repository to use a Session."""
 
     @contextmanager
-    def contest(database: Database) -> Generator[Contest]:
+    def benchmark(database: Database) -> Generator[Benchmark]:
         with database.storage.begin() as uow:
             Own.metadata.create_all(uow.session.connection())
             device = uow.repository(Device).add_many([_new(Device) for _ in range(ROWS)])[0]
@@ -176,33 +178,39 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
                 if work is _page
                 else ("uow.nodes", by_library(Node, node.id))
             )
-            rivals = [Rival(*first, target), Rival("SQLAlchemy AsyncSession", by_session(BySession))]
+            baselines = [Baseline(*first, target), Baseline("SQLAlchemy AsyncSession", by_session(BySession))]
             if target is _FALLBACK:
-                rivals = [Rival("SQLAlchemy AsyncSession", by_session(BySession), target)]
+                baselines = [Baseline("SQLAlchemy AsyncSession", by_session(BySession), target)]
             elif _ADVANCED:
-                rivals.append(Rival("advanced-alchemy", by_session(_by_advanced_alchemy)))
-            yield Contest(by_library(Device, device.id), rivals)
+                baselines.append(Baseline("advanced-alchemy", by_session(_by_advanced_alchemy)))
+            yield Benchmark(by_library(Device, device.id), baselines)
         with database.connection(autocommit=True) as connection:
             connection.execute("DROP TABLE devices; TRUNCATE nodes CASCADE")
 
-    return contest
+    return benchmark
 
 
-_LIKE_LIBRARY_MODEL, _FALLBACK = Target(cpu=1.2), Target(cpu=1.4)
+_LIKE_LIBRARY_MODEL = Target(cpu=1.2)
+_FALLBACK = Target(cpu=1.4)
 WORKLOADS = [
     Workload(
-        "own model: get",
+        "application model: get",
         _workload(lambda side: side.repository.get(side.key), _LIKE_LIBRARY_MODEL, reads=True),
         1000,
         10,
     ),
     Workload(
-        "own model: add", _workload(lambda side: side.repository.add(_new(side.model)), _LIKE_LIBRARY_MODEL), 300, 10
+        "application model: add",
+        _workload(lambda side: side.repository.add(_new(side.model)), _LIKE_LIBRARY_MODEL),
+        300,
+        10,
     ),
-    Workload("own model: get and update", _workload(_update, _LIKE_LIBRARY_MODEL), 300, 10),
-    Workload("own model: a page of 50 by three criteria", _workload(_page, Target(cpu=2.5), reads=True), 300, 10),
+    Workload("application model: get and update", _workload(_update, _LIKE_LIBRARY_MODEL), 300, 10),
     Workload(
-        "own model: add 1,000",
+        "application model: a page of 50 by three criteria", _workload(_page, Target(cpu=2.5), reads=True), 300, 10
+    ),
+    Workload(
+        "application model: add 1,000",
         _workload(_add_many, Target(cpu=2)),
         calls=3,
         quick_calls=1,

@@ -10,23 +10,26 @@ from itertools import count
 from statistics import median
 from threading import Event, Thread
 
-from benchmarks.contest import Contest, Rival, Target, Workload
-from benchmarks.database import Database
-from benchmarks.limits import Fact
-from benchmarks.samples import LOG_ENTRY, encode
+from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
+from benchmarks.harness.samples import LOG_ENTRY, encode
 from mesh_storage import LogEntry
 from mesh_storage.raft import sql as raft_sql
 
 TERM = 7
-_LARGE, _SMALL, _DEAD = 1_000_000, 10_000, 300_000
+_LARGE = 1_000_000
+_SMALL = 10_000
+_DEAD = 300_000
 _BATCH = 1000
 _new_groups = map("group-{}".format, count(1))
 
 
 @contextmanager
-def _follow(size: int, target: Target, database: Database) -> Generator[Contest]:
+def _follow(size: int, target: Target, database: Database) -> Generator[Benchmark]:
     """Append entries along with the term and commit index. The library and the baseline use separate groups."""
-    ours_name, theirs_name = next(_new_groups), next(_new_groups)
+    ours_name = next(_new_groups)
+    theirs_name = next(_new_groups)
     last = dict.fromkeys((ours_name, theirs_name), 0)
     for name in last:
         with database.storage.begin() as uow:
@@ -70,7 +73,7 @@ def _follow(size: int, target: Target, database: Database) -> Generator[Contest]
                 assert row[0]
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, the same statement", theirs, target)])
+        yield Benchmark(ours, [Baseline("psycopg, the same statement", theirs, target)])
 
 
 WORKLOADS = [
@@ -91,18 +94,20 @@ def _fill(database: Database, name: str, rows: int) -> float:
     return time.perf_counter() - started
 
 
-def million(database: Database) -> Fact:
+def million(database: Database) -> Measurement:
     """Measure the time to append a million entries, at 1,000 entries per unit of work."""
     rows = min(database.rows * 5, _LARGE)
     seconds = _fill(database, next(_new_groups), rows) * _LARGE / rows
-    return Fact("append a million log entries by 1,000", seconds, "s", limit=15)
+    return Measurement("append a million log entries by 1,000", seconds, "s", limit=15)
 
 
-def compaction(database: Database) -> Fact:
+def compaction(database: Database) -> Measurement:
     """Measure the slowest append while half of the log is being compacted."""
-    name, rows = next(_new_groups), min(database.rows * 5, _LARGE)
+    name = next(_new_groups)
+    rows = min(database.rows * 5, _LARGE)
     _fill(database, name, rows)
-    done, times = Event(), [0.0]
+    done = Event()
+    times = [0.0]
 
     def append() -> None:
         for index in count(rows + 1):
@@ -122,7 +127,9 @@ def compaction(database: Database) -> Fact:
     finally:
         done.set()
         appending.join()
-    return Fact("slowest append while 500,000 of a million entries are compacted", max(times) * 1000, "ms", limit=50)
+    return Measurement(
+        "slowest append while 500,000 of a million entries are compacted", max(times) * 1000, "ms", limit=50
+    )
 
 
 def _reads(database: Database, name: str) -> Iterator[float]:
@@ -134,12 +141,13 @@ def _reads(database: Database, name: str) -> Iterator[float]:
         yield time.perf_counter() - started
 
 
-def growth(database: Database) -> Fact:
+def growth(database: Database) -> Measurement:
     """Compare the time to read the Raft hard state of a small log and of a large log.
 
     The large log has deleted entries that cannot be vacuumed, because an old snapshot is still open.
     """
-    small, large = next(_new_groups), next(_new_groups)
+    small = next(_new_groups)
+    large = next(_new_groups)
     _fill(database, small, min(database.rows, _SMALL))
     _fill(database, large, rows := min(database.rows * 5, _LARGE))
     before = median(_reads(database, small))
@@ -149,10 +157,10 @@ def growth(database: Database) -> Fact:
             uow.consensus_log.group(large).delete_range(1, rows * _DEAD // _LARGE)
         after = median(_reads(database, large))
     name = "hard state of a million log entries, 300,000 of them dead, by that of 10,000"
-    return Fact(name, after / before, "times", limit=1.5)
+    return Measurement(name, after / before, "times", limit=1.5)
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
     "a million log entries": million,
     "compaction of the log": compaction,
     "growth of the log": growth,

@@ -8,8 +8,8 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from benchmarks.contest import Contest, Rival, Round, Sample, Target, Workload
-from benchmarks.database import Database
+from benchmarks.harness.comparison import Baseline, Benchmark, Round, Sample, Target, Workload
+from benchmarks.harness.database import Database
 
 _TIMED_IMPORT = """
 import time
@@ -20,7 +20,7 @@ print(time.process_time() - cpu, time.perf_counter() - wall)
 
 
 @contextmanager
-def import_library(_database: Database) -> Generator[Contest]:
+def import_library(_database: Database) -> Generator[Benchmark]:
     """Compare importing the library with importing its main dependencies. The first round writes the bytecode."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
@@ -33,9 +33,9 @@ def import_library(_database: Database) -> Generator[Contest]:
 
     orm = importing("import sqlalchemy.orm, sqlalchemy.dialects.postgresql")
     parts = importing("import sqlalchemy.orm, sqlalchemy.dialects.postgresql, psycopg, pydantic_settings")
-    yield Contest(
+    yield Benchmark(
         importing("from mesh_storage import MeshStorage"),  # The package imports its public names lazily.
-        [Rival("importing SQLAlchemy's ORM", orm, Target(cpu=1.1)), Rival("importing its parts", parts)],
+        [Baseline("importing SQLAlchemy's ORM", orm, Target(cpu=1.1)), Baseline("importing its parts", parts)],
     )
 
 

@@ -17,12 +17,12 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.pool import AsyncAdaptedQueuePool
 from sqlalchemy.sql import Executable
 
-from benchmarks import plain
-from benchmarks.contest import Contest, Rival, Round, Target, Workload
-from benchmarks.database import Database
-from benchmarks.samples import CONTENT, LOG_ENTRY, encode, new_number
-from benchmarks.single import TERM, new_message, next_index
-from benchmarks.threads import THREADS, in_all, store_by_library
+from benchmarks.baselines import plain
+from benchmarks.harness.comparison import Baseline, Benchmark, Round, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import CONTENT, LOG_ENTRY, encode, new_number
+from benchmarks.workloads.single import TERM, new_message, next_index
+from benchmarks.workloads.threads import THREADS, in_all, store_by_library
 from mesh_storage import LogEntry, Message, StateEntry
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.models.inspection import table_of
@@ -33,7 +33,9 @@ _AGAINST_SESSION = Target(cpu=1.15)
 _AGAINST_TASKS = Target(throughput=0.7)
 
 # The AsyncSession baseline uses Core statements, because ORM statements would only make the baseline slower.
-_MESSAGES, _STATE, _LOG = table_of(Message), table_of(StateEntry), table_of(LogEntry)
+_MESSAGES = table_of(Message)
+_STATE = table_of(StateEntry)
+_LOG = table_of(LogEntry)
 _STORE_NAMES = ("id", "from_node", "to_node", "content")
 _APPEND_NAMES = ("term", "index", "entry", "previous", "highest")
 
@@ -94,7 +96,7 @@ def _writing(
     """Return a workload that writes one row per unit of work."""
 
     @contextmanager
-    def write(database: Database) -> Generator[Contest]:
+    def write(database: Database) -> Generator[Benchmark]:
         new = arguments(database)
         with Arena(database) as arena:
             connection = arena.connect()
@@ -118,11 +120,11 @@ def _writing(
                         assert result.fetchone()
                         await session.commit()
 
-            yield Contest(
+            yield Benchmark(
                 arena.round(by_library),
                 [
-                    Rival("psycopg, asyncio", arena.round(by_psycopg), _AGAINST_PSYCOPG),
-                    Rival("SQLAlchemy AsyncSession", arena.round(by_session), _AGAINST_SESSION),
+                    Baseline("psycopg, asyncio", arena.round(by_psycopg), _AGAINST_PSYCOPG),
+                    Baseline("SQLAlchemy AsyncSession", arena.round(by_session), _AGAINST_SESSION),
                 ],
             )
 
@@ -130,7 +132,7 @@ def _writing(
 
 
 @contextmanager
-def get_message(database: Database) -> Generator[Contest]:
+def get_message(database: Database) -> Generator[Benchmark]:
     """Get one message by id in a read-only unit of work, compared with psycopg in autocommit mode."""
     by_id = select(_MESSAGES).where(_MESSAGES.c.id == bindparam("key"))
     with Arena(database) as arena:
@@ -152,17 +154,17 @@ def get_message(database: Database) -> Generator[Contest]:
                     result = await session.execute(by_id, {"key": f"msg-{1 + number % database.rows}"})
                     assert result.fetchone()
 
-        yield Contest(
+        yield Benchmark(
             arena.round(by_library),
             [
-                Rival("psycopg, asyncio", arena.round(by_psycopg), _AGAINST_PSYCOPG),
-                Rival("SQLAlchemy AsyncSession", arena.round(by_session), _AGAINST_SESSION),
+                Baseline("psycopg, asyncio", arena.round(by_psycopg), _AGAINST_PSYCOPG),
+                Baseline("SQLAlchemy AsyncSession", arena.round(by_session), _AGAINST_SESSION),
             ],
         )
 
 
 @contextmanager
-def store_message_in_tasks(database: Database) -> Generator[Contest]:
+def store_message_in_tasks(database: Database) -> Generator[Benchmark]:
     """Store one message per unit of work in eight tasks, compared with psycopg and with the sync API in threads."""
     with Arena(database) as arena, ThreadPoolExecutor(THREADS) as executor:
         connections = [arena.connect() for _ in range(TASKS)]
@@ -189,11 +191,11 @@ def store_message_in_tasks(database: Database) -> Generator[Contest]:
         def by_threads(calls: int) -> None:
             in_all(executor, lambda _: store_by_library(database, calls // THREADS))
 
-        yield Contest(
+        yield Benchmark(
             arena.round(by_library),
             [
-                Rival("psycopg, 8 tasks", arena.round(by_psycopg), _AGAINST_TASKS),
-                Rival("mesh_storage, 8 threads", by_threads, _AGAINST_TASKS),
+                Baseline("psycopg, 8 tasks", arena.round(by_psycopg), _AGAINST_TASKS),
+                Baseline("mesh_storage, 8 threads", by_threads, _AGAINST_TASKS),
             ],
         )
 

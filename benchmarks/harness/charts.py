@@ -7,14 +7,22 @@ from collections import defaultdict
 from collections.abc import Sequence
 from html import escape
 
-from benchmarks.direct_calls import ASYNCPG, CHART_TASKS, HEARTBEAT, PSYCOPG, UNBATCHED, workload_name
-from benchmarks.growth import Point
-from benchmarks.report import Report
+from benchmarks.harness.report import Report
+from benchmarks.workloads.direct_calls import ASYNCPG, CHART_TASKS, HEARTBEAT, PSYCOPG, UNBATCHED, workload_name
+from benchmarks.workloads.growth import Point
 
-WIDTH, HEIGHT, MARGIN, COLUMNS = 280, 180, 36, 3
-_LIBRARY, _PLAIN = "#0b62c4", "#8a8a8a"
-_CALLERS_WIDTH, _CALLERS_HEIGHT = 760, 380
-_PLOT_LEFT, _PLOT_RIGHT, _PLOT_TOP, _PLOT_BOTTOM = 64, 490, 48, 330
+WIDTH = 280
+HEIGHT = 180
+MARGIN = 36
+COLUMNS = 3
+_LIBRARY = "#0b62c4"
+_PLAIN = "#8a8a8a"
+_CALLERS_WIDTH = 760
+_CALLERS_HEIGHT = 380
+_PLOT_LEFT = 64
+_PLOT_RIGHT = 490
+_PLOT_TOP = 48
+_PLOT_BOTTOM = 330
 _LABEL_HEIGHT = 15
 _MAX_GRID_STEPS = 7
 _BASELINE_STYLES = {
@@ -49,7 +57,8 @@ def draw(points: Sequence[Point]) -> str:
 
 
 def _chart(name: str, series: list[Point], top: float, *, x: int, y: int) -> str:
-    right, bottom = WIDTH - MARGIN / 2, HEIGHT - MARGIN
+    right = WIDTH - MARGIN / 2
+    bottom = HEIGHT - MARGIN
     decades = math.log10(series[-1].rows / series[0].rows) or 1
 
     def across(rows: int) -> float:
@@ -88,8 +97,10 @@ def draw_callers(report: Report) -> str:
     """Return the SVG that plots heartbeats per second by number of tasks, for the library and each baseline."""
     workloads = [workload_name(HEARTBEAT, tasks, "task") for tasks in CHART_TASKS]
     lines = {("mesh_storage", _LIBRARY, "none"): [1e6 / report.comparison(name).wall_ours for name in workloads]}
-    for rival in (one.rival for one in report.comparisons if one.workload == workloads[0]):
-        lines[_BASELINE_STYLES[rival]] = [1e6 / report.comparison(name, rival).wall_rival for name in workloads]
+    for baseline in (one.baseline for one in report.comparisons if one.workload == workloads[0]):
+        lines[_BASELINE_STYLES[baseline]] = [
+            1e6 / report.comparison(name, baseline).wall_baseline for name in workloads
+        ]
     highest = max(map(max, lines.values()))
     steps: list[int] = [digit * 10**power for power in range(9) for digit in (1, 2, 5)]
     step = next(each for each in steps if highest / each <= _MAX_GRID_STEPS)

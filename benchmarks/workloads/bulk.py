@@ -6,11 +6,11 @@ import random
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from benchmarks import peers, plain
-from benchmarks.contest import Contest, Rival, Target, Workload
-from benchmarks.database import Database
-from benchmarks.samples import CONTENT, LOG_ENTRY, NODE_STATE, encode, new_number
-from benchmarks.single import TERM, new_message, next_index
+from benchmarks.baselines import peers, plain
+from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import CONTENT, LOG_ENTRY, NODE_STATE, encode, new_number
+from benchmarks.workloads.single import TERM, new_message, next_index
 from mesh_storage import LogEntry, Node, Route
 from mesh_storage.models.base import new_id
 
@@ -18,13 +18,14 @@ MESSAGES_A_CALL = 1000
 ENTRIES_A_CALL = 100
 NODES_A_CALL = 1000
 STREAMED = 200_000
-NODES, ROUTES = 10_000, 50_000
+NODES = 10_000
+ROUTES = 50_000
 
 _READ = Target(throughput=0.7)
 
 
 @contextmanager
-def store_messages(database: Database) -> Generator[Contest]:
+def store_messages(database: Database) -> Generator[Benchmark]:
     """Store 1,000 messages per unit of work. The library and the baseline both include the time to build the rows."""
 
     def ours(calls: int) -> None:
@@ -41,11 +42,11 @@ def store_messages(database: Database) -> Generator[Contest]:
                 connection.commit()
 
         with peers.store_many(database, MESSAGES_A_CALL) as others:
-            yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.7, throughput=0.9)), *others])
+            yield Benchmark(ours, [Baseline("psycopg, arrays", theirs, Target(cpu=1.7, throughput=0.9)), *others])
 
 
 @contextmanager
-def append_entries(database: Database) -> Generator[Contest]:
+def append_entries(database: Database) -> Generator[Benchmark]:
     """Append 100 log entries per unit of work."""
     index = next_index(database)
 
@@ -65,11 +66,11 @@ def append_entries(database: Database) -> Generator[Contest]:
                 assert cursor.rowcount == ENTRIES_A_CALL
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.3, throughput=0.9))])
+        yield Benchmark(ours, [Baseline("psycopg, arrays", theirs, Target(cpu=1.3, throughput=0.9))])
 
 
 @contextmanager
-def put_node_states(database: Database) -> Generator[Contest]:
+def put_node_states(database: Database) -> Generator[Benchmark]:
     """Upsert the states of 1,000 nodes, most of which already exist."""
 
     def ours(calls: int) -> None:
@@ -86,15 +87,16 @@ def put_node_states(database: Database) -> Generator[Contest]:
                 assert len(stored) == NODES_A_CALL
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, arrays", theirs, Target(cpu=1.5, throughput=0.9))])
+        yield Benchmark(ours, [Baseline("psycopg, arrays", theirs, Target(cpu=1.5, throughput=0.9))])
 
 
 @contextmanager
-def add_topology(database: Database) -> Generator[Contest]:
+def add_topology(database: Database) -> Generator[Benchmark]:
     """Add 10,000 nodes with five routes each. The library and the baseline both include the time to generate ids."""
 
     def ours(calls: int) -> None:
-        nodes, routes = NODES * calls // 100, ROUTES * calls // 100
+        nodes = NODES * calls // 100
+        routes = ROUTES * calls // 100
         with database.storage.begin() as uow:
             added = uow.nodes.add_many([Node(name=f"n-{n}", ip_address="10.0.0.1", port=8443) for n in range(nodes)])
             uow.routes.add_many(
@@ -104,7 +106,8 @@ def add_topology(database: Database) -> Generator[Contest]:
     with database.connection() as connection, connection.cursor() as cursor:
 
         def theirs(calls: int) -> None:
-            nodes, routes = NODES * calls // 100, ROUTES * calls // 100
+            nodes = NODES * calls // 100
+            routes = ROUTES * calls // 100
             ids = [new_id("node") for _ in range(nodes)]
             with cursor.copy(plain.COPY_NODES) as copy:
                 for number, id_ in enumerate(ids):
@@ -114,11 +117,11 @@ def add_topology(database: Database) -> Generator[Contest]:
                     copy.write_row((new_id("route"), ids[a], ids[b], 3))
             connection.commit()
 
-        def tidy() -> None:
+        def cleanup() -> None:
             cursor.execute("TRUNCATE routes, nodes")
             connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, COPY", theirs, Target(throughput=0.65))], tidy)
+        yield Benchmark(ours, [Baseline("psycopg, COPY", theirs, Target(throughput=0.65))], cleanup)
 
 
 def _ends(routes: int, nodes: int) -> Generator[tuple[int, int]]:
@@ -128,7 +131,7 @@ def _ends(routes: int, nodes: int) -> Generator[tuple[int, int]]:
 
 
 @contextmanager
-def stream_messages(database: Database) -> Generator[Contest]:
+def stream_messages(database: Database) -> Generator[Benchmark]:
     """Stream all messages in chronological order."""
 
     def ours(calls: int) -> None:
@@ -143,11 +146,11 @@ def stream_messages(database: Database) -> Generator[Contest]:
                 assert sum(1 for _ in zip(range(calls), cursor.execute(plain.STREAM_MESSAGES), strict=False))
             connection.commit()
 
-        yield Contest(ours, [Rival("psycopg, server-side cursor", theirs, _READ)])
+        yield Benchmark(ours, [Baseline("psycopg, server-side cursor", theirs, _READ)])
 
 
 @contextmanager
-def read_log(database: Database) -> Generator[Contest]:
+def read_log(database: Database) -> Generator[Benchmark]:
     """Read 1,000 log entries."""
     last = max(1, min(database.rows, 1_000_000) - 999)
 
@@ -164,7 +167,7 @@ def read_log(database: Database) -> Generator[Contest]:
                 start = random.randint(1, last)
                 assert cursor.execute(plain.LOG_RANGE, (start, start + 999)).fetchall()
 
-        yield Contest(ours, [Rival("psycopg", theirs, _READ)])
+        yield Benchmark(ours, [Baseline("psycopg", theirs, _READ)])
 
 
 WORKLOADS = [

@@ -9,16 +9,19 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from importlib.metadata import PackageNotFoundError, version
-from typing import Any
+from typing import Annotated, Any
 
-from pydantic import TypeAdapter
+from pydantic import Field, TypeAdapter
 
-from benchmarks.contest import Comparison
-from benchmarks.growth import LIMIT, Point
-from benchmarks.limits import Fact
-from benchmarks.nodes import Listings
+from benchmarks.harness import markdown
+from benchmarks.harness.comparison import Comparison
+from benchmarks.harness.measurement import Measurement
+from benchmarks.workloads.growth import LIMIT, Point
+from benchmarks.workloads.nodes import Listings
+from mesh_storage import __version__
 
-_PACKAGES = ("mesh-storage", "sqlalchemy", "psycopg")
+_COMPARISON = TypeAdapter(Comparison)
+_PACKAGES = ("sqlalchemy", "psycopg")
 _OPTIONAL_PACKAGES = ("psycopg-pool", "asyncpg", "advanced-alchemy", "pgmq", "pgqueuer", "procrastinate")
 
 
@@ -27,7 +30,7 @@ class MissingResultError(LookupError):
 
 
 def _machine() -> dict[str, str]:
-    found = {"CPUs": str(os.cpu_count()), "Python": platform.python_version()}
+    found = {"CPUs": str(os.cpu_count()), "Python": platform.python_version(), "mesh-storage": __version__}
     found |= {name: version(name) for name in _PACKAGES}
     for name in _OPTIONAL_PACKAGES:
         with suppress(PackageNotFoundError):
@@ -42,34 +45,49 @@ class Report:
     quick: bool = False
     machine: dict[str, str] = field(default_factory=_machine)
     comparisons: list[Comparison] = field(default_factory=list)
-    facts: dict[str, Fact] = field(default_factory=dict)
+    measurements: Annotated[dict[str, Measurement], Field(alias="facts")] = field(default_factory=dict)
     """The measurements that have absolute limits, by the name that `--only` matches."""
     growth: list[Point] = field(default_factory=list)
     node_listings: Listings = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
     """The names of the benchmarks that raised an exception."""
 
-    def comparison(self, workload: str, rival: str | None = None) -> Comparison:
-        """Return a workload's comparison with `rival`, or with its primary baseline if `rival` is None."""
+    def comparison(self, workload: str, baseline: str | None = None) -> Comparison:
+        """Return a workload's comparison with `baseline`, or with its primary baseline if `baseline` is None."""
         for one in self.comparisons:
-            if one.workload == workload and rival in (None, one.rival):
+            if one.workload == workload and baseline in (None, one.baseline):
                 return one
         raise MissingResultError(workload)
 
-    def fact(self, name: str) -> Fact:
+    def measurement(self, name: str) -> Measurement:
         """Return the measurement that has the given name."""
-        if name not in self.facts:
+        if name not in self.measurements:
             raise MissingResultError(name)
-        return self.facts[name]
+        return self.measurements[name]
 
     def comparison_text(self) -> str:
         """Format the comparisons and the measurements that have absolute limits as tables."""
         parts = [", ".join(f"{name} {value}" for name, value in self.machine.items())]
         if self.comparisons:
             parts.append(_table(_COMPARISON_HEAD, [_comparison_row(one) for one in self.comparisons]))
-        if self.facts:
-            parts.append(_table(_FACT_HEAD, [_fact_row(one) for one in self.facts.values()]))
+        if self.measurements:
+            parts.append(_table(_MEASUREMENT_HEAD, [_measurement_row(one) for one in self.measurements.values()]))
         return "\n\n".join(parts)
+
+    def format_targets(self) -> str:
+        """Return a Markdown table of each target with its result."""
+        rows = [
+            [
+                f"{comparison.workload}, against {comparison.baseline}",
+                f"CPU {comparison.cpu_ratio:.2f}, throughput {comparison.throughput_ratio:.2f}",
+                str(comparison.target),
+                _verdict(comparison.meets_target),
+            ]
+            for comparison in self.comparisons
+            if any(comparison.target)
+        ]
+        rows += (list(_measurement_row(result)) for result in self.measurements.values() if result.limit is not None)
+        return markdown.table(["Benchmark", "Result", "Target", "Status"], rows, text_columns=4)
 
     def growth_text(self) -> str:
         """Format the growth results as a table, omitting the smallest size, which is the reference."""
@@ -82,10 +100,11 @@ class Report:
             "quick": self.quick,
             "machine": self.machine,
             "comparisons": [
-                asdict(one) | {"target": one.target._asdict(), "meets_target": one.meets_target}
+                _COMPARISON.dump_python(one, by_alias=True)
+                | {"target": one.target._asdict(), "meets_target": one.meets_target}
                 for one in self.comparisons
             ],
-            "facts": {name: asdict(one) for name, one in self.facts.items()},
+            "facts": {name: asdict(one) for name, one in self.measurements.items()},
             "growth": [asdict(one) | {"limit": LIMIT} for one in self.growth],
             "node_listings": self.node_listings,
             "failures": self.failures,
@@ -102,27 +121,30 @@ _COMPARISON_HEAD = (
     "workload", "against", "CPU µs", "baseline CPU µs", "CPU x",
     "items/s", "baseline items/s", "throughput x", "target", "",
 )  # fmt: skip
-_FACT_HEAD = ("", "measured", "target", "")
+_MEASUREMENT_HEAD = ("", "measured", "target", "")
 _GROWTH_HEAD = ("workload", "rows", "library x", "plain x", "library / plain", "target", "")
 
 
 def _comparison_row(one: Comparison) -> tuple[str, ...]:
     return (
         one.workload,
-        one.rival,
+        one.baseline,
         f"{one.cpu_ours:.1f}",
-        f"{one.cpu_rival:.1f}",
+        f"{one.cpu_baseline:.1f}",
         f"{one.cpu_ratio:.2f}",
         f"{1e6 / one.wall_ours:,.0f}",
-        f"{1e6 / one.wall_rival:,.0f}",
+        f"{1e6 / one.wall_baseline:,.0f}",
         f"{one.throughput_ratio:.2f}",
         str(one.target),
         _verdict(one.meets_target) if any(one.target) else "",
     )
 
 
-def _fact_row(one: Fact) -> tuple[str, ...]:
-    return one.name, f"{one.value:.2f} {one.unit}", f"≤ {one.limit:g} {one.unit}", _verdict(one.value <= one.limit)
+def _measurement_row(one: Measurement) -> tuple[str, ...]:
+    value = f"{one.value:.2f} {one.unit}"
+    if one.limit is None:
+        return one.name, value, "", ""
+    return one.name, value, f"≤ {one.limit:g} {one.unit}", _verdict(one.value <= one.limit)
 
 
 def _growth_row(one: Point) -> tuple[str, ...]:

@@ -8,29 +8,19 @@ import time
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import mesh_storage
-from benchmarks.database import Database
-from benchmarks.single import new_message
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
+from benchmarks.workloads.single import new_message
 from mesh_storage import MeshStorage
 
 _PROFILED_CALLS = 500
 
 
-@dataclass(frozen=True)
-class Fact:
-    """A measured value and its limit."""
-
-    name: str
-    value: float
-    unit: str
-    limit: float
-
-
-def stream_memory(database: Database) -> Fact:
+def stream_memory(database: Database) -> Measurement:
     """Measure the peak memory of streaming all messages, in a separate, untimed pass."""
     with database.storage.unit_of_work(read_only=True) as uow:
         tracemalloc.start()
@@ -40,19 +30,19 @@ def stream_memory(database: Database) -> Fact:
             _, largest = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-    return Fact("memory of streaming all messages", largest / 2**20, "MiB", limit=16)
+    return Measurement("memory of streaming all messages", largest / 2**20, "MiB", limit=16)
 
 
-def open_memory(_database: Database) -> Fact:
+def open_memory(_database: Database) -> Measurement:
     """Measure the time from opening a temporary database to receiving the first query result."""
     started = time.perf_counter()
     with MeshStorage.open("memory:") as storage, storage.unit_of_work(read_only=True) as uow:
         uow.messages.count()
         seconds = time.perf_counter() - started
-    return Fact("open memory: to the first answer", seconds, "s", limit=2.5)
+    return Measurement("open memory: to the first answer", seconds, "s", limit=2.5)
 
 
-def largest_layer(database: Database) -> Fact:
+def largest_layer(database: Database) -> Measurement:
     """Measure the share of CPU time that the most expensive library module uses while storing a message."""
 
     def store(calls: int) -> None:
@@ -72,12 +62,12 @@ def largest_layer(database: Database) -> Fact:
     name, largest = max(
         ((path, time) for path, time in layers.items() if package in path.parents), key=lambda layer: layer[1]
     )
-    return Fact(
+    return Measurement(
         f"largest layer of storing one message ({name.relative_to(package)})", 100 * largest / whole, "%", limit=15
     )
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
     "memory of streaming": stream_memory,
     "open memory:": open_memory,
     "largest layer": largest_layer,

@@ -20,13 +20,13 @@ from typing import Any
 
 import psycopg
 
-from benchmarks import queues
-from benchmarks.contest import Contest, Rival, Sample, Target, Workload
-from benchmarks.database import Database
-from benchmarks.limits import Fact
-from benchmarks.processes import backend_cpu
-from benchmarks.samples import new_number
-from benchmarks.single import new_message
+from benchmarks.baselines import queues
+from benchmarks.harness.comparison import Baseline, Benchmark, Sample, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
+from benchmarks.harness.processes import backend_cpu
+from benchmarks.harness.samples import new_number
+from benchmarks.workloads.single import new_message
 from mesh_storage import Delivery, Message
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 
@@ -55,7 +55,8 @@ class _Drained:
             connection.execute("CHECKPOINT")
         context = multiprocessing.get_context("spawn")
         workers = WORKERS if calls > _QUICK_MESSAGES else 1
-        ready, results = context.Barrier(workers + 1), context.Queue()
+        ready = context.Barrier(workers + 1)
+        results = context.Queue()
         processes = [context.Process(target=self.work, args=(ready, results)) for _ in range(workers)]
         for process in processes:
             process.start()
@@ -80,23 +81,23 @@ class _Drained:
 
 
 @contextmanager
-def _contest(batch: int, target: float, database: Database) -> Generator[Contest]:
+def _benchmark(batch: int, target: float, database: Database) -> Generator[Benchmark]:
     def round_of(queue: queues.Queue) -> Callable[[int], Sample]:
         return _Drained(queue, database.url, database.connect_arguments, batch)
 
-    rivals = [Rival("plain psycopg", round_of(queues.PLAIN), Target(throughput=target))]
+    baselines = [Baseline("plain psycopg", round_of(queues.PLAIN), Target(throughput=target))]
     for peer in queues.PEERS:
         if all(importlib.util.find_spec(module) for module in peer.modules):
             with psycopg.connect(**database.connect_arguments, autocommit=True) as connection:
                 peer.install(connection)
-            rivals.append(Rival(peer.name, round_of(peer), Target(throughput=peer.targets.get(batch))))
-    yield Contest(round_of(queues.OURS), [*rivals, Rival("its own consume", round_of(queues.CONSUMING))])
+            baselines.append(Baseline(peer.name, round_of(peer), Target(throughput=peer.targets.get(batch))))
+    yield Benchmark(round_of(queues.OURS), [*baselines, Baseline("its own consume", round_of(queues.CONSUMING))])
 
 
 WORKLOADS = [
     Workload(
         f"queue: claim and acknowledge by {batch}, {WORKERS} processes",
-        partial(_contest, batch, target),
+        partial(_benchmark, batch, target),
         _MESSAGES[batch],
         _QUICK_MESSAGES,
         turns=1,
@@ -145,7 +146,8 @@ def _claim_of_many_ms(database: Database, calls: int) -> float:
 
 def _page_ms(database: Database, calls: int) -> float:
     """Return the median time to fetch each successive page of unacknowledged deliveries."""
-    times, after = [], None
+    times = []
+    after = None
     for _ in range(calls):
         started = time.perf_counter()
         with database.storage.begin(read_only=True) as uow:
@@ -154,7 +156,7 @@ def _page_ms(database: Database, calls: int) -> float:
     return median(times)
 
 
-def growth(what: str, measure: Callable[[Database, int], float], database: Database) -> Fact:
+def growth(what: str, measure: Callable[[Database, int], float], database: Database) -> Measurement:
     """Measure how much slower a call gets when the queue grows from 10,000 to 1,000,000 deliveries.
 
     A quick run uses 200 and 2,000 deliveries instead.
@@ -164,22 +166,27 @@ def growth(what: str, measure: Callable[[Database, int], float], database: Datab
         _queued(database, number)
         measure(database, 20)
         times.append(measure(database, 100 if number < _QUICK_ROWS else 500))
-    return Fact(f"queue: growth of {what}, 1,000,000 queued against 10,000", times[1] / times[0], "x", limit=1.2)
+    return Measurement(f"queue: growth of {what}, 1,000,000 queued against 10,000", times[1] / times[0], "x", limit=1.2)
 
 
-def idle(database: Database) -> Fact:
+def idle(database: Database) -> Measurement:
     """Measure the CPU usage of an idle consumer for 1,000 receivers."""
-    seconds, stop = 10.0 if database.rows > _QUICK_ROWS else 0.5, Event()
+    seconds = 10.0 if database.rows > _QUICK_ROWS else 0.5
+    stop = Event()
     started = time.process_time()
     Timer(seconds, stop.set).start()
     database.storage.consume([f"nobody-{number}" for number in range(1000)], lambda *_: None, stop=stop)
     used = time.process_time() - started
-    return Fact("queue: CPU of a worker for 1,000 receivers without messages", 100 * used / seconds, "%", limit=2)
+    return Measurement(
+        "queue: CPU of a worker for 1,000 receivers without messages", 100 * used / seconds, "%", limit=2
+    )
 
 
-def waiting(database: Database) -> Fact:
+def waiting(database: Database) -> Measurement:
     """Measure the server CPU used by an idle process with a five-table mirror, two leases and three consumers."""
-    seconds, stop, storage = 30.0 if database.rows > _QUICK_ROWS else 0.5, Event(), database.storage
+    seconds = 30.0 if database.rows > _QUICK_ROWS else 0.5
+    stop = Event()
+    storage = database.storage
     _queued(database, 0)
 
     def wait_for_lease() -> None:
@@ -201,10 +208,10 @@ def waiting(database: Database) -> Fact:
     # The pool may replace a connection during the measurement, which starts a new server process. The CPU time is
     # therefore computed separately for each process.
     spent = sum(after[pid] - before.get(pid, 0) for pid in after)
-    return Fact("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
+    return Measurement("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
 
 
-def fleet(database: Database) -> Fact:
+def fleet(database: Database) -> Measurement:
     """Measure async delivery of two ordered commands to each of 1,000 devices that respond in 0.3 to 0.7 seconds."""
     names = [f"device-{number}" for number in range(1000 if database.rows > _QUICK_ROWS else 10)]
     _queued(database, 0)
@@ -214,7 +221,8 @@ def fleet(database: Database) -> Fact:
             uow.messages.send(command, key="commands")
 
     async def work() -> None:
-        stop, answered = asyncio.Event(), itertools.count(1)
+        stop = asyncio.Event()
+        answered = itertools.count(1)
 
         async def handle(uow: AsyncUnitOfWork, delivery: Delivery) -> None:
             await asyncio.sleep(random.uniform(0.3, 0.7))
@@ -227,10 +235,10 @@ def fleet(database: Database) -> Fact:
 
     started = time.perf_counter()
     asyncio.run(work())
-    return Fact("queue: two commands to each of 1,000 slow devices", time.perf_counter() - started, "s", limit=5)
+    return Measurement("queue: two commands to each of 1,000 slow devices", time.perf_counter() - started, "s", limit=5)
 
 
-def old_snapshot(database: Database) -> Fact:
+def old_snapshot(database: Database) -> Measurement:
     """Measure how much a claim slows down when an old snapshot prevents the cleanup of acknowledged deliveries."""
     dead = 100_000 if database.rows > _QUICK_ROWS else 500
     _queued(database, dead + 1_000)
@@ -248,10 +256,10 @@ def old_snapshot(database: Database) -> Fact:
                 break
             done += len(claimed)
         after = _claim_ms(database, 300 if dead > _QUICK_ROWS else 20)
-    return Fact(f"queue: a claim behind {dead:,} dead rows", after / before, "x", limit=1.5)
+    return Measurement(f"queue: a claim behind {dead:,} dead rows", after / before, "x", limit=1.5)
 
 
-def send_against_store(database: Database) -> Fact:
+def send_against_store(database: Database) -> Measurement:
     """Measure the latency of `send` relative to `store`."""
     times: dict[str, list[float]] = {"store": [], "send": []}
     for _ in range(400):
@@ -260,10 +268,10 @@ def send_against_store(database: Database) -> Fact:
             with database.storage.begin() as uow:
                 getattr(uow.messages, call)(new_message())
             found.append(time.perf_counter() - started)
-    return Fact("queue: send against store", median(times["send"]) / median(times["store"]), "x", limit=1.5)
+    return Measurement("queue: send against store", median(times["send"]) / median(times["store"]), "x", limit=1.5)
 
 
-def wal(database: Database) -> Fact:
+def wal(database: Database) -> Measurement:
     """Measure the WAL bytes per message for claiming and acknowledging queued deliveries in batches of 50."""
     number = 5_000 if database.rows > _QUICK_ROWS else 500
     _queued(database, number)
@@ -278,10 +286,10 @@ def wal(database: Database) -> Fact:
                 uow.messages.ack(claimed)
         query = "SELECT pg_current_wal_insert_lsn() - %s::pg_lsn"
         (written,) = connection.execute(query, [started]).fetchall()[0]
-    return Fact("queue: WAL to claim and acknowledge a message", float(written) / number, "B", limit=1_000)
+    return Measurement("queue: WAL to claim and acknowledge a message", float(written) / number, "B", limit=1_000)
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
     "queue: growth": partial(growth, "a claim", _claim_ms),
     "queue: growth for many": partial(growth, "a claim for 1,000 receivers", _claim_of_many_ms),
     "queue: growth of pages": partial(growth, "a page of what is open", _page_ms),

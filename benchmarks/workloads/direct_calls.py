@@ -19,11 +19,11 @@ from typing import Any
 
 from pydantic import SecretStr
 
-from benchmarks import plain
-from benchmarks.contest import NO_TARGET, Contest, Rival, Round, Target, Workload
-from benchmarks.database import Database
-from benchmarks.latency_proxy import HOST, latency_proxy
-from benchmarks.samples import CONTENT, NODE_STATE, encode, new_number
+from benchmarks.baselines import plain
+from benchmarks.harness.comparison import NO_TARGET, Baseline, Benchmark, Round, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.latency_proxy import HOST, latency_proxy
+from benchmarks.harness.samples import CONTENT, NODE_STATE, encode, new_number
 from mesh_storage import MeshStorage, Message, Settings
 from mesh_storage.aio import AsyncMeshStorage
 
@@ -111,8 +111,10 @@ class _Calls:
     """Numbers the calls of each turn, and verifies afterwards that all of the turn's writes were committed."""
 
     def __init__(self, operation: Operation, database: Database) -> None:
-        self.operation, self.keys = operation, min(database.rows, _KEYS)
-        self._database, self._numbers = database, list[int]()
+        self.operation = operation
+        self.keys = min(database.rows, _KEYS)
+        self._database = database
+        self._numbers = list[int]()
 
     def next_turn(self, calls: int) -> Iterator[int]:
         """Return an iterator over `calls` new numbers. All callers share the iterator."""
@@ -175,7 +177,8 @@ def _address(database: Database, *, delayed: bool) -> Generator[_Address]:
 @contextmanager
 def _in_threads(calls: _Calls, address: _Address, threads: int) -> Generator[tuple[Round, dict[str, Round]]]:
     """Yield the rounds of the sync API and of its baselines."""
-    operation, keys = calls.operation, calls.keys
+    operation = calls.operation
+    keys = calls.keys
     with ExitStack() as stack:
         executor = stack.enter_context(ThreadPoolExecutor(threads))
 
@@ -208,7 +211,9 @@ def _wait(results: Iterator[None]) -> None:
 @contextmanager
 def _in_tasks(calls: _Calls, address: _Address, tasks: int) -> Generator[tuple[Round, dict[str, Round]]]:
     """Yield the rounds of the async API and of its baselines."""
-    operation, keys, stack = calls.operation, calls.keys, AsyncExitStack()
+    operation = calls.operation
+    keys = calls.keys
+    stack = AsyncExitStack()
 
     def round_of(call: Callable[[int], Awaitable[object]]) -> Round:
         async def caller(numbers: Iterator[int]) -> None:
@@ -252,15 +257,16 @@ def _in_tasks(calls: _Calls, address: _Address, tasks: int) -> Generator[tuple[R
 
 
 @contextmanager
-def _contest(
+def _benchmark(
     operation: Operation, callers: int, kind: str, target: Target, database: Database, *, delayed: bool
-) -> Generator[Contest]:
-    calls, open_rounds = _Calls(operation, database), _in_tasks if kind == "task" else _in_threads
-    with _address(database, delayed=delayed) as address, open_rounds(calls, address, callers) as (ours, baselines):
+) -> Generator[Benchmark]:
+    calls = _Calls(operation, database)
+    open_rounds = _in_tasks if kind == "task" else _in_threads
+    with _address(database, delayed=delayed) as address, open_rounds(calls, address, callers) as (ours, rounds):
         for each in (ours, *baselines.values()):  # Open all connections, and prepare the statement on each of them.
             each(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
-        rivals = [Rival(name, each, target if name == PSYCOPG else NO_TARGET) for name, each in baselines.items()]
-        yield Contest(ours, rivals, tidy=calls.verify)
+        baselines = [Baseline(name, run, target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()]
+        yield Benchmark(ours, baselines, cleanup=calls.verify)
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
         with database.connection(autocommit=True) as connection:
             connection.execute("TRUNCATE mesh_deliveries")
@@ -279,7 +285,7 @@ def _workload(
 ) -> Workload:
     return Workload(
         workload_name(operation, callers, kind, delayed=delayed),
-        partial(_contest, operation, callers, kind, Target(throughput=target), delayed=delayed),
+        partial(_benchmark, operation, callers, kind, Target(throughput=target), delayed=delayed),
         calls,
         quick_calls=max(10, callers),
         turns=4 if callers == 1 else 1,  # With many callers, a turn must be long enough to reach a steady state.

@@ -8,10 +8,10 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
-from benchmarks import peers, plain
-from benchmarks.contest import Contest, Rival, Target, Workload
-from benchmarks.database import Database
-from benchmarks.samples import CONTENT, LOG_ENTRY, NODE_STATE, encode, new_number
+from benchmarks.baselines import peers, plain
+from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload
+from benchmarks.harness.database import Database
+from benchmarks.harness.samples import CONTENT, LOG_ENTRY, NODE_STATE, encode, new_number
 from mesh_storage import Message, UnitOfWork
 
 TERM = 1_000_000
@@ -32,7 +32,7 @@ def next_index(database: Database) -> Callable[[], int]:
 
 
 @contextmanager
-def store_message(database: Database) -> Generator[Contest]:
+def store_message(database: Database) -> Generator[Benchmark]:
     """Store one message."""
 
     def ours(calls: int) -> None:
@@ -49,11 +49,11 @@ def store_message(database: Database) -> Generator[Contest]:
                 connection.commit()
 
         with peers.store_one(database) as others:
-            yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=1.25, throughput=0.95)), *others])
+            yield Benchmark(ours, [Baseline("psycopg", theirs, Target(cpu=1.25, throughput=0.95)), *others])
 
 
 @contextmanager
-def put_state(database: Database) -> Generator[Contest]:
+def put_state(database: Database) -> Generator[Benchmark]:
     """Insert or replace one state entry."""
 
     def ours(calls: int) -> None:
@@ -68,11 +68,11 @@ def put_state(database: Database) -> Generator[Contest]:
                 assert cursor.execute(plain.PUT_STATE, (key, CONTENT)).fetchone()
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=1.1, throughput=0.95))])
+        yield Benchmark(ours, [Baseline("psycopg", theirs, Target(cpu=1.1, throughput=0.95))])
 
 
 @contextmanager
-def append_entry(database: Database) -> Generator[Contest]:
+def append_entry(database: Database) -> Generator[Benchmark]:
     """Append one entry to the log."""
     index = next_index(database)
 
@@ -88,14 +88,14 @@ def append_entry(database: Database) -> Generator[Contest]:
                 assert cursor.execute(plain.APPEND_ENTRY, _appended(index())).fetchone()
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=1.25, throughput=0.75))])
+        yield Benchmark(ours, [Baseline("psycopg", theirs, Target(cpu=1.25, throughput=0.75))])
 
 
 def _reading(prefix: str, sql: str, get: Callable[[UnitOfWork, str], Any]) -> Callable[[Database], Any]:
     """Return a workload that gets one row by its primary key."""
 
     @contextmanager
-    def read(database: Database) -> Generator[Contest]:
+    def read(database: Database) -> Generator[Benchmark]:
         def ours(calls: int) -> None:
             for key in _random_keys(prefix, database, calls):
                 with database.storage.unit_of_work(read_only=True) as uow:
@@ -108,13 +108,13 @@ def _reading(prefix: str, sql: str, get: Callable[[UnitOfWork, str], Any]) -> Ca
                     assert cursor.execute(sql, (key,)).fetchone()
 
             with peers.get_one(database, prefix) as others:
-                yield Contest(ours, [Rival("psycopg", theirs, _READ), *others])
+                yield Benchmark(ours, [Baseline("psycopg", theirs, _READ), *others])
 
     return read
 
 
 @contextmanager
-def get_many(database: Database) -> Generator[Contest]:
+def get_many(database: Database) -> Generator[Benchmark]:
     """Get 100 messages individually in one unit of work."""
 
     def ours(calls: int) -> None:
@@ -130,11 +130,11 @@ def get_many(database: Database) -> Generator[Contest]:
                 for key in _random_keys("msg", database, _GETS):
                     assert cursor.execute(plain.GET_MESSAGE, (key,)).fetchone()
 
-        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=0.8, throughput=1.1))])
+        yield Benchmark(ours, [Baseline("psycopg", theirs, Target(cpu=0.8, throughput=1.1))])
 
 
 @contextmanager
-def mixed(database: Database) -> Generator[Contest]:
+def mixed(database: Database) -> Generator[Benchmark]:
     """Get a message, put a state and a node state, append to the log and get a route, in one unit of work."""
     index = next_index(database)
 
@@ -158,7 +158,7 @@ def mixed(database: Database) -> Generator[Contest]:
                 assert cursor.execute(plain.GET_ROUTE, (f"dest-{number}",)).fetchone()
                 connection.commit()
 
-        yield Contest(ours, [Rival("psycopg", theirs, Target(cpu=2.0))])
+        yield Benchmark(ours, [Baseline("psycopg", theirs, Target(cpu=2.0))])
 
 
 def _appended(index: int) -> tuple[int, int, str, int, int]:
@@ -179,7 +179,7 @@ get_route = _reading("dest", plain.GET_ROUTE, lambda uow, key: uow.routing_table
 
 
 @contextmanager
-def with_a_timeout(database: Database) -> Generator[Contest]:
+def with_a_timeout(database: Database) -> Generator[Benchmark]:
     """Put and get one state entry with a timeout, compared with the same calls without a timeout."""
 
     def work(calls: int, timeout: float | None) -> None:
@@ -189,9 +189,9 @@ def with_a_timeout(database: Database) -> Generator[Contest]:
             with database.storage.begin(read_only=True, timeout=timeout) as uow:
                 uow.state.get(key)
 
-    yield Contest(
+    yield Benchmark(
         lambda calls: work(calls, 30.0),
-        [Rival("mesh_storage without a timeout", lambda calls: work(calls, None), Target(cpu=1.05))],
+        [Baseline("mesh_storage without a timeout", lambda calls: work(calls, None), Target(cpu=1.05))],
     )
 
 

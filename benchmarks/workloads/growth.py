@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from benchmarks import bulk, single
-from benchmarks.contest import Comparison, Workload, compare
-from benchmarks.database import MOST_OTHER_ROWS, Database
+from benchmarks.harness.comparison import Comparison, Workload, compare
+from benchmarks.harness.database import MOST_OTHER_ROWS, Database
+from benchmarks.workloads import bulk, single
 
 LIMIT = 1.2
 WORKLOADS = [
@@ -52,7 +52,7 @@ def measure(
                     workload.name,
                     rows,
                     ours=now.wall_ours / first.wall_ours,
-                    plain=now.wall_rival / first.wall_rival,
+                    plain=now.wall_baseline / first.wall_baseline,
                     ratio=first.throughput_ratio / now.throughput_ratio,
                 )
             )

@@ -1,6 +1,6 @@
 """Time the first and the thousandth (or last) page of node listings, with small and large node tables.
 
-python -m benchmarks.nodes [--sizes 10000 1000000]
+python -m benchmarks.workloads.nodes [--sizes 10000 1000000]
 
 The benchmark fills a bundled server that runs in RAM, and prints the results as a Markdown table.
 """
@@ -18,7 +18,7 @@ from typing import Any
 
 from sqlalchemy import text
 
-from benchmarks import markdown
+from benchmarks.harness import markdown
 from mesh_storage import MeshStorage, UnitOfWork
 
 Listings = dict[str, dict[str, list[float]]]
@@ -32,6 +32,8 @@ LISTS: dict[str, dict[str, Any]] = {
     "one status of four": {"status": "STATUS_B"},
     "two statuses": {"status": ["STATUS_B", "STATUS_C"]},
     "a rare status, by creation": {"status": "STATUS_RARE", "order_by": "created"},
+    "a common label": {"selector": "role=r0"},
+    "a rare label": {"selector": "site=s7"},
     "a region, by name": {"region_id": REGION, "order_by": "name"},
     "a substring of every tenth name, by name": {"name_contains": "ab", "order_by": "name"},
     "a substring of one name, by name": {
@@ -44,10 +46,11 @@ SIZES = (10_000, 1_000_000)
 ROUNDS = 7
 PART = 100_000
 _NODES = """
-    INSERT INTO nodes (node_id, node_name, ip_address, created, status, region_id)
+    INSERT INTO nodes (node_id, node_name, ip_address, created, status, region_id, mesh_labels)
     SELECT 'node_' || lpad(n::text, 26, '0'), concat('gw-', md5(n::text)), '::1',
         timestamptz '2024-01-01' + n * interval '1 s',
-        'STATUS_' || CASE WHEN n % 10000 = 0 THEN 'RARE' ELSE chr(65 + n % 4) END, CASE n % 10 WHEN 0 THEN :region END
+        'STATUS_' || CASE WHEN n % 10000 = 0 THEN 'RARE' ELSE chr(65 + n % 4) END, CASE n % 10 WHEN 0 THEN :region END,
+        jsonb_build_object('site', 's' || n % 10000, 'role', 'r' || n % 2)
     FROM generate_series(CAST(:first AS int), CAST(:last AS int)) AS n
 """
 _STATES = """
@@ -81,12 +84,14 @@ def milliseconds(work: Callable[[], object]) -> float:
 def measure(uow: UnitOfWork, arguments: dict[str, Any]) -> tuple[float, float]:
     """Return the times to fetch the first page of a listing and its thousandth page (or last page, if shorter)."""
     first = milliseconds(lambda: uow.nodes.page(**arguments))
-    after, remaining = None, 99_900
+    after = None
+    remaining = 99_900
     while remaining:
         page = uow.nodes.page(**arguments, after=after, limit=min(remaining, 10_000))
         if page.next is None:
             break
-        after, remaining = page.next, remaining - len(page.items)
+        after = page.next
+        remaining = remaining - len(page.items)
     return first, milliseconds(lambda: uow.nodes.page(**arguments, after=after))
 
 

@@ -12,12 +12,13 @@ import sqlalchemy
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 
-from benchmarks import processes
-from benchmarks.database import Database
-from benchmarks.limits import Fact
+from benchmarks.harness import processes
+from benchmarks.harness.database import Database
+from benchmarks.harness.measurement import Measurement
 from mesh_storage import schema
 
-_LIBRARY_TABLE, _APP_TABLE = "mesh_routing_table", "own_routes"
+_LIBRARY_TABLE = "mesh_routing_table"
+_APP_TABLE = "own_routes"
 _UPDATE = "UPDATE {} SET route = '{{}}' WHERE destination = %s"
 _INSERT = "INSERT INTO {} (destination, route) SELECT 'own-' || n, '{{\"cost\": 1}}' FROM generate_series(1, %s) AS n"
 _CALLS = 5_000
@@ -25,24 +26,28 @@ _QUICK_ROWS = 2_000
 _ROUNDS = 5
 
 
-def update(database: Database) -> Fact:
+def update(database: Database) -> Measurement:
     """Measure the cost of single-row updates in an application table, relative to a library table."""
 
     def work(cursor: psycopg.Cursor[tuple[object, ...]], table: str) -> None:
         for number in range(_CALLS):
             cursor.execute(_UPDATE.format(table).encode(), [f"dest-{number % database.rows + 1}"])
 
-    return Fact("own tables: updating watched rows, against ours", _ratio(database, work), "x", limit=1.1)
+    return Measurement(
+        "watched tables: updating watched rows, against a library table", _ratio(database, work), "x", limit=1.1
+    )
 
 
-def insert(database: Database) -> Fact:
+def insert(database: Database) -> Measurement:
     """Measure the cost of a multi-row INSERT into an application table, relative to a library table."""
     rows = 50_000 if database.rows > _QUICK_ROWS else 10 * _QUICK_ROWS
 
     def work(cursor: psycopg.Cursor[tuple[object, ...]], table: str) -> None:
         cursor.execute(_INSERT.format(table).encode(), [rows])
 
-    return Fact("own tables: inserting watched rows, against ours", _ratio(database, work), "x", limit=1.1)
+    return Measurement(
+        "watched tables: inserting watched rows, against a library table", _ratio(database, work), "x", limit=1.1
+    )
 
 
 def _ratio(database: Database, work: Callable[[psycopg.Cursor[tuple[object, ...]], str], None]) -> float:
@@ -69,4 +74,7 @@ def _make(database: Database) -> None:
     engine.dispose()
 
 
-FACTS: dict[str, Callable[[Database], Fact]] = {"own tables: update": update, "own tables: insert": insert}
+MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
+    "watched tables: update": update,
+    "watched tables: insert": insert,
+}

@@ -1,0 +1,1 @@
+"""The same operations written with plain psycopg and with other libraries."""

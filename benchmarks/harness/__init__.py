@@ -1,0 +1,1 @@
+"""The code that runs, times and reports benchmarks."""

@@ -1,0 +1,1 @@
+"""The operations that the benchmarks measure, with one module per feature."""
