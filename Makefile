@@ -8,7 +8,7 @@ LOCK_VENV := $(VENV)-lock
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo service test test-slow test-all coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs generate sync bench check migrate revision lock clean
+.PHONY: help install demo service test test-slow test-all test-pairs coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs docs-serve generate sync bench bench-release check migrate revision lock clean
 
 help: ## List the available targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
@@ -54,16 +54,17 @@ test-slow: install ## Run the slow tests: dedicated servers, subprocesses, backu
 	@echo "This takes about 25 minutes on two cores."
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
 
-test-all: install ## Run the tests that .ci/run omits: other dependency versions, PostgreSQL 16, slow tests on PostgreSQL 15
-	$(MAKE) test-versions
-	$(MAKE) test-matrix MATRIX='--require 16' QUICK=1
-	KILL_EVERY=12 $(MAKE) test-matrix MATRIX='--require 15'
+test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
+	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow
+
+test-pairs: install ## Run the fast tests on Python 3.11 to 3.14 and PostgreSQL 15 to 18, or on one pair: PAIRS=3.12:17
+	$(BIN)/python -m tools.test_pairs $(PAIRS) -- -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 coverage: install ## Run all tests and report uncovered lines
 	$(BIN)/python -m pytest -n 2 --dist worksteal --cov --cov-report=term-missing:skip-covered
 
 test-versions: install ## Run the dependency-sensitive tests with the lowest and the newest supported dependency versions
-	$(BIN)/python tools/test_versions.py $(if $(T),-- $(T))
+	$(BIN)/python tools/test_versions.py $(VERSIONS) $(if $(T),-- $(T))
 
 # Tests that depend on the PostgreSQL version. The asyncio, uvloop and PgBouncer variants are excluded because they
 # send the same SQL as the remaining tests.
@@ -72,7 +73,7 @@ SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors kv leases mes
 	storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
 	-k 'not asyncio and not uvloop and not pgbouncer'
 
-test-matrix: install ## Run the server-dependent tests on PostgreSQL 15, 16 and 18, where installed; QUICK=1 skips slow tests
+test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 18, where installed; QUICK=1 skips slow tests
 	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
 
 test-citus: install ## Run the Citus tests on a temporary cluster with two workers, or on the cluster at CITUS_URL
@@ -106,7 +107,9 @@ schema: install ## Check that the migrations match the models
 
 docs: install ## Build the documentation site in build/site
 	$(BIN)/properdocs build --strict
-	@echo "Open build/site/index.html in a browser."
+
+docs-serve: install ## Serve the documentation site, with search, at http://127.0.0.1:8000
+	$(BIN)/properdocs serve --dev-addr 127.0.0.1:8000
 
 generate: install ## Regenerate mesh_storage/sync from mesh_storage/aio, and the generated parts of docs/
 	$(BIN)/python tools/derive.py
@@ -116,6 +119,18 @@ sync: generate ## Alias for generate
 
 bench: install ## Run the benchmarks, with plain psycopg as the baseline
 	$(BIN)/python -m benchmarks $(ARGS)
+
+FLEET := $(BIN)/python -m benchmarks.fleet --json benchmarks/fleet.json
+
+bench-release: install ## Measure the manual's single-server figures and update its tables; needs an idle machine
+	$(BIN)/python -m benchmarks --rounds 5 --json benchmarks/results.json
+	$(BIN)/python -m benchmarks.disk --json benchmarks/disk.json --page docs/scaling.md
+	rm -f benchmarks/fleet.json
+	$(FLEET) --seconds 40 --nodes 10000 50000 100000 125000
+	$(FLEET) --seconds 40 --nodes 10000 25000 50000 --service baseline
+	$(FLEET) --seconds 600 --nodes 70000 --soak
+	$(FLEET) --page docs/scaling.md
+	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
 
 migrate: install ## Upgrade the database at MESH_STORAGE_URL to the head revision
 	$(BIN)/alembic upgrade head

@@ -1,4 +1,4 @@
-"""Run the tests on a temporary server for each of PostgreSQL 15, 16 and 18, and report versions that are missing.
+"""Run the tests on a temporary server for each of PostgreSQL 15 to 18, and report versions that are missing.
 
 python tools/test_matrix.py [--require] [VERSION ...] [-- pytest arguments]
 """
@@ -20,7 +20,7 @@ from pathlib import Path
 from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError
 
-VERSIONS = ("15", "16", "18")
+VERSIONS = ("15", "16", "17", "18")
 # The server does not need to survive a crash (PostgreSQL manual, section 14.5). It allows enough connections for all
 # test processes.
 PARAMETERS = (
@@ -32,12 +32,14 @@ PARAMETERS = (
 )
 WHERE = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/homebrew/opt/postgresql@{}/bin")
 ROOT = Path(__file__).parent.parent
+DOWNLOADS = ROOT / "build" / "programs"
+"""The directory in which tools/test_pairs.py installs missing versions."""
 
 
 def find(version: str) -> Path | None:
     """Return the binary directory for a PostgreSQL version, preferring a system installation to the bundled server."""
-    for pattern in WHERE:
-        directory = Path(pattern.format(version))
+    system = [Path(pattern.format(version)) for pattern in WHERE]
+    for directory in [*system, DOWNLOADS / f"postgresql-{version}" / "bin"]:
         if (directory / "initdb").exists() and (directory / "postgres").exists():
             return directory
     try:
