@@ -263,8 +263,8 @@ def _benchmark(
     calls = _Calls(operation, database)
     open_rounds = _in_tasks if kind == "task" else _in_threads
     with _address(database, delayed=delayed) as address, open_rounds(calls, address, callers) as (ours, rounds):
-        for each in (ours, *baselines.values()):  # Open all connections, and prepare the statement on each of them.
-            each(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
+        for run in (ours, *rounds.values()):  # Open all connections, and prepare the statement on each of them.
+            run(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
         baselines = [Baseline(name, run, target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()]
         yield Benchmark(ours, baselines, cleanup=calls.verify)
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
