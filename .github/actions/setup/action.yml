@@ -1,0 +1,18 @@
+name: Set up
+description: Install Python, PgBouncer and the development environment.
+inputs:
+  python:
+    description: The Python version.
+    default: "3.11"
+runs:
+  using: composite
+  steps:
+    - uses: actions/setup-python@v6
+      with:
+        python-version: ${{ inputs.python }}
+        cache: pip
+        cache-dependency-path: requirements.lock
+    - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
+      shell: bash
+    - run: make install
+      shell: bash
