@@ -4,8 +4,24 @@ docs_dir: docs
 site_dir: build/site
 use_directory_urls: false  # The pages must also open from the local disk.
 theme:
-  name: mkdocs
-  highlightjs: false  # The site must not load scripts from third-party servers.
+  name: material
+  font: false  # The site must not load anything from third-party servers.
+  icon:
+    logo: material/graph-outline
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.tabs
+    - navigation.sections
+    - search.highlight
+    - search.suggest
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      toggle: {icon: material/weather-sunny, name: Switch to light mode}
 hooks: [tools/site_hooks.py]
 nav:
   - Overview: index.md
@@ -83,5 +99,10 @@ plugins:
   - search
 markdown_extensions:
   - pymdownx.highlight:
-      noclasses: true
+      extend_pygments_lang:
+        - {name: console, lang: bash}  # The manual's commands have no prompt, so that they can be copied.
+  - pymdownx.quotes:
+      callouts: true
   - pymdownx.superfences
+  - toc:
+      permalink: true

@@ -148,16 +148,6 @@ def _startup(report: Report) -> str:
     return markdown.table(["Measurement", "Result"], rows, text_columns=2)
 
 
-def _growth(report: Report) -> str:
-    sizes = sorted({point.rows for point in _required(report.growth, "growth")})[1:]
-    cells = {(one.workload, one.rows): f"{one.ours:.2f} / {one.plain:.2f} = {one.ratio:.2f}" for one in report.growth}
-    rows = [
-        [workload, *(cells.get((workload, size), _NOT_MEASURED) for size in sizes)]
-        for workload in dict.fromkeys(point.workload for point in report.growth)
-    ]
-    return markdown.table(["Workload", *(f"{size:,} rows" for size in sizes)], rows)
-
-
 def _application_models(report: Report) -> str:
     rows = []
     for label, (name, _) in _MODEL_CALLS.items():
@@ -215,7 +205,6 @@ _TABLES: dict[str, Callable[[Report], str]] = {
     "direct calls": _direct_calls,
     "calls": _calls,
     "startup": _startup,
-    "growth": _growth,
     "application models": _application_models,
     "Session fallback": _session_fallback,
     "node listings": _node_listings,

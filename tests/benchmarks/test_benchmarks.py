@@ -41,7 +41,7 @@ MODULES = [
 
 def documented(module: str) -> list[list[str]]:
     """Return the arguments that the documentation passes to a module, as one list per command."""
-    texts = "".join(path.read_text() for path in (ROOT / "docs").glob("*.md"))
+    texts = "".join(path.read_text() for path in [*(ROOT / "docs").glob("*.md"), ROOT / "benchmarks/README.md"])
     return [shlex.split(each) for each in re.findall(rf"^python -m {re.escape(module)} (.*)$", texts, re.MULTILINE)]
 
 
@@ -104,6 +104,12 @@ def test_performance_docs_match_recorded_results(page_copy: Path) -> None:
     page.update(page_copy, Report.from_json(page.RESULTS.read_text()))
     for path in page_copy.parent.glob("performance*"):
         assert path.read_text() == (ROOT / "docs" / path.name).read_text(), "run python -m benchmarks.page"
+
+
+def test_published_targets_match_a_complete_run() -> None:
+    report = Report.from_json(page.RESULTS.read_text())
+    assert (report.quick, report.failures) == (False, [])
+    assert report.format_targets() in (ROOT / "benchmarks/README.md").read_text()
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:
