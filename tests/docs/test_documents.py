@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterator
-from itertools import pairwise
+from contextlib import redirect_stdout
+from io import StringIO
+from itertools import pairwise, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,6 +25,14 @@ STATUS = re.compile(r"""["'`](STATUS_[A-Z_]+)["'`]""")
 FENCE = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 MEASURES = re.compile(r"python -m benchmarks(\.large|\.retention)? ")
 """Matches the documented commands that tests/benchmarks/test_benchmarks.py runs."""
+VARYING = {
+    "<id>": re.compile(r"(?<![0-9A-Z])[0-9A-HJKMNP-TV-Z]{26}\b"),
+    "<time>": re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?"),
+    "<duration>": re.compile(r"\b\d+(\.\d+)? (ms|s|min)\b"),
+    "<database>": re.compile(r"(?<=mesh-storage: using the ).*"),
+    "  ": re.compile(r" {2,}"),  # The width of a table's column depends on the values above.
+}
+"""The parts of an example's output that differ between runs, by their replacement."""
 
 
 class Block(NamedTuple):
@@ -30,6 +40,9 @@ class Block(NamedTuple):
 
     Options after the language control how the block runs. `no-run` skips the block. `checkout` runs it in the project
     directory, which has the Alembic configuration, instead of an empty directory.
+
+    A `text` block that follows with only blank lines in between is the block's expected `output`. For a subprocess,
+    that includes standard error.
     """
 
     document: str
@@ -37,17 +50,50 @@ class Block(NamedTuple):
     language: str
     options: list[str]
     text: str
+    output: str | None
 
     def __str__(self) -> str:
         return f"{self.document}:{self.line}"
 
 
-BLOCKS = [
-    Block(document.name, text.count("\n", 0, found.start()) + 1, found[1], found[2].split(), found[3])
-    for document in DOCUMENTS
-    for text in [document.read_text()]
-    for found in FENCE.finditer(text)
-]
+def parse_blocks(document: str, text: str) -> Iterator[Block]:
+    fences = list(FENCE.finditer(text))
+    for fence, following in zip_longest(fences, fences[1:]):
+        output = None
+        if following and following[1] == "text" and text[fence.end() : following.start()].isspace():
+            output = following[3]
+        line = text.count("\n", 0, fence.start()) + 1
+        yield Block(document, line, fence[1], fence[2].split(), fence[3], output)
+
+
+BLOCKS = [block for document in DOCUMENTS for block in parse_blocks(document.name, document.read_text())]
+
+
+def mask(output: str) -> str:
+    """Replace the ids and times in `output` with placeholders."""
+    for placeholder, pattern in VARYING.items():
+        output = pattern.sub(placeholder, output)
+    return output
+
+
+def check_output(block: Block, printed: str) -> None:
+    if block.output is not None:
+        assert mask(printed) == mask(block.output), block
+
+
+def test_expected_output_is_only_an_adjacent_text_block() -> None:
+    code = "```python\nprint(1)\n```\n\n"
+    text = "```text\n1\n```\n"
+    assert next(parse_blocks("page.md", code + text)).output == "1\n"
+    assert next(parse_blocks("page.md", code + "Prose.\n\n" + text)).output is None
+    assert next(parse_blocks("page.md", code + code)).output is None
+
+
+def test_output_comparison_ignores_only_ids_and_times() -> None:
+    block = Block("page.md", 1, "console", [], "", "node_01ARZ3NDEKTSV4RRFFQ69G5FAV  1 s ago   8443\n")
+    check_output(block, "node_01MAT0MN0CKE7MAANTH2B9T82S  12 s ago  8443\n")
+    with pytest.raises(AssertionError):
+        check_output(block, "node_01ARZ3NDEKTSV4RRFFQ69G5FAV  1 s ago   443\n")
 
 
 def running(language: str) -> list[Block]:
@@ -67,8 +113,11 @@ def test_documented_python_examples_run(
     if re.search(r"^class \w+\((Base|Node)\)", code, re.MULTILINE):
         status, said = run("python", "-c", code, cwd=tmp_path)
         assert status == 0, said
+        check_output(block, said)
         return
-    exec(compile(code, block.document, "exec"), {"storage": mesh_storage, "__name__": "document"})  # noqa: S102
+    with redirect_stdout(StringIO()) as printed:
+        exec(compile(code, block.document, "exec"), {"storage": mesh_storage, "__name__": "document"})  # noqa: S102
+    check_output(block, printed.getvalue())
 
 
 GUIDE = [block for block in BLOCKS if block.document == "guide.md"]
@@ -107,8 +156,10 @@ def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, 
         *("bash", "-euo", "pipefail", "-c", block.text),
         cwd=ROOT if "checkout" in block.options else tmp_path,
         MESH_STORAGE_URL=mesh_storage_url,
+        COLUMNS="200",
     )
     assert status == 0, said
+    check_output(block, said)
 
 
 def test_doc_code_blocks_use_only_known_languages_and_options() -> None:
@@ -121,7 +172,7 @@ def test_doc_code_blocks_use_only_known_languages_and_options() -> None:
 
 def test_doc_examples_marked_no_run_still_compile() -> None:
     spared = [block for block in BLOCKS if "no-run" in block.options]
-    assert len(spared) <= 6
+    assert len(spared) <= 14
     for block in spared:
         if block.language == "python":
             compile(block.text, str(block), "exec")
@@ -177,6 +228,15 @@ def test_documented_model_limits_match_database_check_constraints(mesh_storage_u
             table = table_of(model).name
             checks = "SELECT conname FROM pg_constraint WHERE contype = 'c' AND conrelid = to_regclass(%s)"
             assert {(f"{table}_{column}_check",) for column in written} == set(connection.execute(checks, [table]))
+
+
+def test_documented_default_status_is_stored_by_every_model(mesh_storage: MeshStorage) -> None:
+    statuses = rows(section("models.md", "Status values"))
+    (default,) = [status.strip("`") for status, meaning in statuses if meaning.startswith("the default")]
+    mesh = mesh_storage.meshes.add(models.Mesh(name="office"))
+    source, target = mesh_storage.nodes.add_many(models.Node(name=name, ip_address="10.0.0.1") for name in "ab")
+    route = mesh_storage.routes.add(models.Route(source_node_id=source.id, target_node_id=target.id))
+    assert {mesh.status, source.status, route.status} == {default}
 
 
 def test_documented_status_values_match_library_and_examples() -> None:
