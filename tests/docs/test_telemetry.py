@@ -104,6 +104,8 @@ def test_telemetry_docs_list_every_metric_with_its_attributes(emitted: Emitted) 
         assert (documented_kind, unit) == (kind(metric), metric.unit), name
         # `server.port` is omitted for the default port.
         documented = set(re.findall(r"`([\w.]+)`", attributes)) - {"server.port"}
+        if name != "db.client.operation.duration":  # The page names this attribute once, above the table.
+            documented.add("db.client.connection.pool.name")
         assert documented == {key for point in metric.data.data_points for key in point.attributes or {}}, name
 
 

@@ -134,9 +134,9 @@ def test_alembic_finds_migrations_in_installed_package(installed: Installed, url
 
 
 def documented_file(name: str) -> str:
-    """Return the contents that docs/schema.md writes to a file."""
+    """Return the contents that docs/deploying.md writes to a file."""
     (contents,) = re.findall(
-        rf"cat > {name} <<'END'\n(.*?)^END", (ROOT / "docs/schema.md").read_text(), re.DOTALL | re.MULTILINE
+        rf"cat > {name} <<'END'\n(.*?)^END", (ROOT / "docs/deploying.md").read_text(), re.DOTALL | re.MULTILINE
     )
     return str(contents)
 
@@ -148,7 +148,7 @@ def assert_opens(installed: Installed, url: str) -> None:
 @pytest.fixture
 def without_tables(installed: Installed, tmp_path: Path) -> Installed:
     """Return an application that has only the documented two-line alembic.ini."""
-    (contents,) = re.findall(r"```text\n(\[alembic\]\n.*\n)```", (ROOT / "docs/schema.md").read_text())
+    (contents,) = re.findall(r"```text\n(\[alembic\]\n.*\n)```", (ROOT / "docs/deploying.md").read_text())
     (tmp_path / "alembic.ini").write_text(contents)
     return replace(installed, work=tmp_path)
 

@@ -28,8 +28,8 @@ from tests.support.schema_helpers import check, downgrade, execute, new_role, ro
 
 pytestmark = pytest.mark.slow
 
-# The example from docs/schema.md, which creates the application's environment.
-DOCUMENT = (ROOT / "docs" / "schema.md").read_text()
+# The example from docs/deploying.md, which creates the application's environment.
+DOCUMENT = (ROOT / "docs" / "deploying.md").read_text()
 EXAMPLE = re.search(r"^```console\n(alembic init migrations.*?)^```", DOCUMENT, re.MULTILINE | re.DOTALL)
 OPERATORS = """
 class Operator(Base):

@@ -195,7 +195,7 @@ def test_application_role_needs_no_ownership_unless_the_schema_is_outdated(
     ("revision", "query"), [("0003", "SELECT created FROM nodes"), ("0023", "SELECT to_node FROM mesh_messages")]
 )
 def test_column_type_migration_invalidates_existing_prepared_statements(url: str, revision: str, query: str) -> None:
-    """docs/schema.md describes this error for the Go service."""
+    """docs/rolling.md describes this error for the Go service."""
     schema.upgrade(url, f"{int(revision) - 1:04}")
     with psycopg.connect(url, autocommit=True) as client:
         client.execute(f"PREPARE cached AS {query}".encode())
