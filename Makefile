@@ -6,6 +6,8 @@ DEMO_VENV := $(VENV)-demo
 LOCK_VENV := $(VENV)-lock
 # Ignore Python settings inherited from another checkout or virtual environment.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
+# Modules are compiled on first use, which shortens the installation but requires caching the bytecode.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help install demo service test test-slow test-all test-pairs coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs docs-serve generate sync bench bench-release check migrate revision lock clean
@@ -14,7 +16,7 @@ help: ## List the available targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
 
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or later is required. Select an interpreter with PYTHON, for example: make PYTHON=python3.12")'
-PIP_INSTALL := pip install --quiet --disable-pip-version-check --no-deps
+PIP_INSTALL := pip install --quiet --disable-pip-version-check --no-deps --no-compile
 
 install: $(VENV)/.installed ## Create the development environment in .venv
 
@@ -33,7 +35,7 @@ $(DEMO_VENV)/.installed: requirements-demo.lock
 	@echo "Installing the demo's dependencies in $(DEMO_VENV)."
 	@rm -rf $(DEMO_VENV)
 	@$(PYTHON) -m venv $(DEMO_VENV)
-	@$(DEMO_VENV)/bin/$(PIP_INSTALL) --no-compile --require-hashes -r requirements-demo.lock
+	@$(DEMO_VENV)/bin/$(PIP_INSTALL) --require-hashes -r requirements-demo.lock
 	@touch $@
 
 # The demo reuses the development environment if that environment is installed and up to date.
@@ -46,18 +48,18 @@ demo: $(DEMO_RUN_VENV)/.installed ## Simulate a day of a real network on a tempo
 service: install ## Run the example service and its live dashboard on a separate database
 	cd examples && ../$(BIN)/python -m service --play
 
-test: install ## Run the fast tests, or selected tests: make test T=tests/backup
-	@$(if $(T),,echo "This takes about 5 minutes on two cores. Failures are reported as they occur.")
-	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow')
+test: install ## Run the quick tests, or selected tests: make test T=tests/backup
+	@$(if $(T),,echo "This takes about 4 minutes on two cores. Failures are reported as they occur.")
+	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow and not extended')
 
-test-slow: install ## Run the slow tests: dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
+test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
 	@echo "This takes about 25 minutes on two cores."
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended'
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
 	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow
 
-test-pairs: install ## Run the fast tests on Python 3.11 to 3.14 and PostgreSQL 15 to 18, or on one pair: PAIRS=3.12:17
+test-pairs: install ## Run all but the slow tests on Python 3.11 to 3.14 and PostgreSQL 15 to 18, or on one pair: PAIRS=3.12:17
 	$(BIN)/python -m tools.test_pairs $(PAIRS) -- -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 coverage: install ## Run all tests and report uncovered lines

@@ -24,72 +24,99 @@ theme:
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
 hooks: [tools/site_hooks.py]
 nav:
-  - Overview: index.md
-  - Use:
-      - Guide: guide.md
-      - Node labels: labels.md
-      - Application models: application-models.md
-      - Recipes: recipes.md
-      - Row-level security and tenants: tenants.md
-      - Engine and pool listeners: listeners.md
-      - Semantics: semantics.md
-      - Versions and leases: leases.md
-      - Watching for changes: watching.md
-      - Message delivery: delivery.md
-      - Queue comparison: queue-comparison.md
-      - Periodic tasks: tasks.md
-      - Raft: raft.md
-      - Caching: caching.md
-      - Replicas: replicas.md
-      - Errors: errors.md
-      - Testing: testing.md
-      - Third-party tools: ecosystem.md
-      - Performance: performance.md
-      - Glossary: glossary.md
-  - Operate:
-      - Operations: operations.md
-      - Administering a mesh: administration.md
-      - Importing and exporting: importing.md
-      - Settings: settings.md
-      - Schema and migrations: schema.md
-      - Table design: tables.md
-      - Upgrading and rolling back: rolling.md
-      - Roles and grants: roles.md
-      - Backup and restore: backup.md
-      - High availability: high-availability.md
-      - PgBouncer: pgbouncer.md
-      - Scaling: scaling.md
-      - Citus: citus.md
-      - Shards per call: citus-shards.md
-      - Logging: logging.md
-      - Telemetry: telemetry.md
-      - Bundled server: bundled-server.md
-      - Migrating from the Go service: migrating-from-go.md
-  - Changelog: CHANGELOG.md
-  - Architecture: architecture.md
-  - Contributing: contributing.md
+  - Getting started:
+      - Overview: index.md
+      - installation.md
+      - guide.md
+      - troubleshooting.md
+  - How to develop:
+      - Meshes and nodes:
+          - meshes.md
+          - transactions.md
+          - queries.md
+          - labels.md
+          - heartbeats.md
+      - Messages and tasks:
+          - delivery.md
+          - long-polling.md
+          - dead-letters.md
+          - tasks.md
+          - leases.md
+          - watching.md
+          - raft.md
+      - Your application:
+          - application-models.md
+          - recipes.md
+          - tenants.md
+          - asyncio.md
+          - sql.md
+          - testing.md
+          - listeners.md
+          - ecosystem.md
+  - How to operate:
+      - Deployment:
+          - deploying.md
+          - operations.md
+          - roles.md
+          - rolling.md
+          - older-databases.md
+          - migrating-from-go.md
+          - bundled-server.md
+      - Data:
+          - administration.md
+          - importing.md
+          - backup.md
+      - Scale and availability:
+          - telemetry.md
+          - high-availability.md
+          - pgbouncer.md
+          - caching.md
+          - replicas.md
+          - citus.md
+  - Guarantees:
+      - semantics.md
+      - delivery-guarantees.md
+      - model-guarantees.md
+      - schema.md
+      - tables.md
+      - versions.md
+      - performance.md
+      - scaling.md
+      - queue-comparison.md
   - Reference:
-      - Overview: reference/README.md
-      - storage: reference/storage.md
-      - unit_of_work: reference/unit_of_work.md
-      - meshes: reference/meshes.md
-      - nodes: reference/nodes.md
-      - routes: reference/routes.md
-      - node_states: reference/node_states.md
-      - messages: reference/messages.md
-      - state: reference/state.md
-      - runtime_config: reference/runtime_config.md
-      - routing_table: reference/routing_table.md
-      - consensus_log: reference/consensus_log.md
-      - changes: reference/changes.md
-      - repository: reference/repository.md
-      - cache: reference/cache.md
-      - types: reference/types.md
-      - schema: reference/schema.md
-      - backup: reference/backup.md
-      - topology: reference/topology.md
-      - testing: reference/testing.md
-      - Models: models.md
+      - API:
+          - Overview: reference/README.md
+          - storage: reference/storage.md
+          - unit_of_work: reference/unit_of_work.md
+          - meshes: reference/meshes.md
+          - nodes: reference/nodes.md
+          - routes: reference/routes.md
+          - node_states: reference/node_states.md
+          - messages: reference/messages.md
+          - state: reference/state.md
+          - runtime_config: reference/runtime_config.md
+          - routing_table: reference/routing_table.md
+          - consensus_log: reference/consensus_log.md
+          - changes: reference/changes.md
+          - repository: reference/repository.md
+          - cache: reference/cache.md
+          - types: reference/types.md
+          - schema: reference/schema.md
+          - backup: reference/backup.md
+          - topology: reference/topology.md
+          - testing: reference/testing.md
+      - Data and configuration:
+          - models.md
+          - errors.md
+          - settings.md
+          - logging.md
+          - citus-shards.md
+          - glossary.md
+  - Project:
+      - CHANGELOG.md
+      - SECURITY.md
+      - architecture.md
+      - contributing.md
 validation:  # --strict turns each warning into an error.
   omitted_files: warn
   absolute_links: warn

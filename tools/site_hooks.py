@@ -12,10 +12,10 @@ ROOT = Path(__file__).parent.parent
 
 
 def on_files(files: Files, config: ProperDocsConfig) -> Files:
-    """Add the README, the changelog, and the example files that the documentation links to."""
+    """Add the README, the changelog, the security policy, and the example files that the documentation links to."""
     files.append(File.generated(config, "index.md", abs_src_path=str(ROOT / "README.md")))
     documents = "".join(path.read_text(encoding="utf-8") for path in sorted((ROOT / "docs").rglob("*.md")))
-    for path in sorted({"CHANGELOG.md", *re.findall(r"\]\((?:\.\./)+(examples/[^)]+)\)", documents)}):
+    for path in sorted({"CHANGELOG.md", "SECURITY.md", *re.findall(r"\]\((?:\.\./)+(examples/[^)]+)\)", documents)}):
         files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
     return files
 
