@@ -35,7 +35,11 @@ NOT_REFLECTED = {
 }
 MODELLED = table_names.SINCE.keys() & Base.metadata.tables.keys()
 """The library tables that have a model. `Base.metadata` may also contain application models."""
-TIMES, CHECKS, VALIDATED, STALE, INDEXES = "0003", "0004", "0005", "0006", "0007"
+TIMES = "0003"
+CHECKS = "0004"
+VALIDATED = "0005"
+STALE = "0006"
+INDEXES = "0007"
 """The IDs of five revisions. In order, these revisions change the timestamp types, add the check constraints, validate
 the constraints, add the table for stale log entries, and add indexes."""
 

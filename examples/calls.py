@@ -360,7 +360,8 @@ def cached(storage: MeshStorage, redis_url: str) -> None:
     """Demonstrate cached reads through Redis."""
     with storage.begin() as uow:
         a, b = (each.id for each in uow.nodes.page(limit=2).items)
-        mesh, route = uow.meshes.add(Mesh(name="plant")), uow.routes.add(Route(source_node_id=a, target_node_id=b))
+        mesh = uow.meshes.add(Mesh(name="plant"))
+        route = uow.routes.add(Route(source_node_id=a, target_node_id=b))
         uow.runtime_config.put("gossip.fanout", 3)
     cache = storage.cached(redis_url)
     print(cache.meshes.get(mesh.id))

@@ -10,11 +10,13 @@ from typing import NamedTuple
 
 from network import Link, Network
 
-MAP_WIDTH, MAP_HEIGHT = 820.0, 420.0
+MAP_WIDTH = 820.0
+MAP_HEIGHT = 420.0
 """The size of the map area available for cities, excluding their labels."""
 RADIUS = 6.0
 """The radius of a city marker."""
-NAME_SIZE, TEXT_SIZE = 14.0, 13.0
+NAME_SIZE = 14.0
+TEXT_SIZE = 13.0
 LINE_HEIGHT = 1.35
 """The height of a line of text, as a multiple of the font size."""
 RINGS = 4
@@ -73,7 +75,8 @@ def project(network: Network) -> dict[str, Point]:
     unknown = [city for city in network.cities if city not in places]
     for i, city in enumerate(unknown):
         angle = 2 * math.pi * i / len(unknown)
-        across, down = 0.8 * (right - left) or 1.0, 0.8 * (bottom - top) or 0.5
+        across = 0.8 * (right - left) or 1.0
+        down = 0.8 * (bottom - top) or 0.5
         places[city] = Point((left + right) / 2 + across * math.cos(angle), (top + bottom) / 2 + down * math.sin(angle))
     (left, right), (top, bottom) = ((min(values), max(values)) for values in zip(*places.values(), strict=True))
     scale = min(MAP_WIDTH / (right - left or 1), MAP_HEIGHT / (bottom - top or 1))

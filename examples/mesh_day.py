@@ -191,7 +191,8 @@ def receive(storage: MeshStorage, city: str, node: Node) -> None:
 
 def grow_log(uow: UnitOfWork, network: Network) -> None:
     """Start a new term in the consensus log, and append one entry for the leader and one for each city."""
-    term, index = uow.consensus_log.last_term() + 1, uow.consensus_log.last_index()
+    term = uow.consensus_log.last_term() + 1
+    index = uow.consensus_log.last_index()
     uow.consensus_log.append(term, index + 1, {"command": "leader", "city": network.cities[0]})
     uow.consensus_log.append_many(
         LogEntry(term=term, index=index + 2 + i, entry={"command": "join", "city": city})

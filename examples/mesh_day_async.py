@@ -160,7 +160,8 @@ async def agree(storage: AsyncMeshStorage, network: Network) -> None:
 
 async def grow_log(network: Network, uow: AsyncUnitOfWork) -> None:
     """Start a new term in the consensus log, and append one entry for the leader and one for each city."""
-    term, index = await uow.consensus_log.last_term() + 1, await uow.consensus_log.last_index()
+    term = await uow.consensus_log.last_term() + 1
+    index = await uow.consensus_log.last_index()
     await uow.consensus_log.append(term, index + 1, {"command": "leader", "city": network.cities[0]})
     await uow.consensus_log.append_many(
         LogEntry(term=term, index=index + 2 + i, entry={"command": "join", "city": city})

@@ -24,7 +24,8 @@ from layout import (
 from network import Link, LinkFailure, Network, follow, table_key
 from report import counted, in_short, in_words
 
-TITLE_SIZE, HEADING_SIZE = 22.0, 16.0
+TITLE_SIZE = 22.0
+HEADING_SIZE = 16.0
 MARGIN = 28.0
 
 LIGHT = {
@@ -166,7 +167,8 @@ class Page:
 
     def __init__(self, title: str) -> None:
         self._svg = ET.Element("svg", {"xmlns": "http://www.w3.org/2000/svg", "role": "img"})
-        self._right, self._bottom = 0.0, MARGIN / 2
+        self._right = 0.0
+        self._bottom = MARGIN / 2
         add(self._svg, "title", text=title)
         add(self._svg, "style", text=SHAPES + colors(LIGHT))
         add(self._svg, "style", text=f"@media (prefers-color-scheme: dark) {{{colors(DARK)}}}")
@@ -210,12 +212,14 @@ class Page:
         """Draw the legend, wrapping it onto as many rows as needed."""
         self._bottom += MARGIN / 2
         legend = add(self._svg, "g", id="legend")
-        left, top = MARGIN, self._bottom
+        left = MARGIN
+        top = self._bottom
         for kind in kinds:
             text = LEGEND[kind]
             width = SAMPLE + text_width(text, TEXT_SIZE) + MARGIN
             if left > MARGIN and left + width > self._right:
-                left, top = MARGIN, top + 2 * TEXT_SIZE
+                left = MARGIN
+                top = top + 2 * TEXT_SIZE
             a, b = (Point(left + across, top + TEXT_SIZE / 2) for across in (0, SAMPLE - 10))
             if kind in ("link", "failed", "route"):
                 add(legend, "path", kind, d=line([a, b]))

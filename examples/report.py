@@ -82,7 +82,8 @@ def step(what: str) -> Generator[None]:
     # reader.
     one_line = sys.stdout.isatty()
     print(f"{what} ...", end="" if one_line else "\n", flush=True)
-    started, outcome = time.perf_counter(), "failed"
+    started = time.perf_counter()
+    outcome = "failed"
     try:
         yield
         outcome = f"{time.perf_counter() - started:.1f} s"
@@ -92,7 +93,8 @@ def step(what: str) -> Generator[None]:
 
 def print_report(network: Network, facts: Facts, failure: LinkFailure | None) -> None:
     """Print the row counts with an explanation for each, and the effects of the link failure."""
-    cities, links = len(network.cities), len(network.links)
+    cities = len(network.cities)
+    links = len(network.links)
     pairs = cities * (cities - 1)
     each_pair = f"one from each city to each other city, {cities} x {cities - 1}"
     joined = f"one for the leader of term {facts.term} and one for each city that joined"
@@ -146,7 +148,8 @@ def print_failure(failure: LinkFailure) -> None:
 
 def in_short(network: Network) -> str:
     """Return a one-line description of a network's name and size."""
-    cities, links = counted(len(network.cities), "city", "cities"), counted(len(network.links), "link", "links")
+    cities = counted(len(network.cities), "city", "cities")
+    links = counted(len(network.links), "link", "links")
     return f"{network.name}, a network of {cities} and {links}"
 
 

@@ -260,7 +260,8 @@ _LOCAL_JOIN_ADVICE = (
     "In a distributed database, a subquery on node states or messages cannot refer to another table. Replace "
     "Node.state.has(condition) with Node.id.in_(select(NodeState.node_id).where(condition))."
 )
-_OF_KEYS, _OF_ROWS = ("23503", "23505"), ("23502", "23514")
+_OF_KEYS = ("23503", "23505")
+_OF_ROWS = ("23502", "23514")
 # These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
 NOT_SUPPORTED = "0A000"
@@ -345,7 +346,8 @@ def connection_refused(error: Exception) -> tuple[MeshStorageError, Exception | 
 
 
 def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
-    sqlstate, (_, constraint) = error.sqlstate, _named(error)
+    sqlstate = error.sqlstate
+    (_, constraint) = _named(error)
     if sqlstate is None:
         if isinstance(error, psycopg.OperationalError):
             return UnavailableError(_unavailable(error))
@@ -373,7 +375,8 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     kind = _BY_SQLSTATE.get(sqlstate) or _BY_CLASS.get(sqlstate[:2], MeshStorageError)
     advice = _find_advice(error, sqlstate) or inspect.getdoc(kind)
     if (sqlstate, error.diag.source_function) in _WRAPAROUND:
-        kind, advice = UnavailableError, f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
+        kind = UnavailableError
+        advice = f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
     message = f"{advice} PostgreSQL reports {_reported(error)!r} (SQLSTATE {sqlstate}"
     message += (f", constraint {constraint})" if constraint else ")") + waited_for(error)
     if sqlstate in _PREPARED_ELSEWHERE:
@@ -410,7 +413,8 @@ def _describe_key(error: psycopg.Error) -> str | None:
     """
     from mesh_storage.models.base import attribute_of, is_library_table
 
-    table, detail = _named(error)[0], error.diag.message_detail or ""
+    table = _named(error)[0]
+    detail = error.diag.message_detail or ""
     if table is None:
         return None
     if (
@@ -437,7 +441,8 @@ def _field(error: psycopg.Error) -> str | None:
     """
     from mesh_storage.models.base import attribute_of
 
-    (table, constraint), column = _named(error), error.diag.column_name
+    (table, constraint) = _named(error)
+    column = error.diag.column_name
     column = column or (constraint and constraint.removeprefix(f"{table}_").removesuffix("_check"))
     return table and column and (attribute_of(table, column) or column)
 
@@ -449,7 +454,8 @@ def _named(error: psycopg.Error) -> tuple[str | None, str | None]:
     """
     from mesh_storage.models.base import Base
 
-    table, constraint = error.diag.table_name, error.diag.constraint_name
+    table = error.diag.table_name
+    constraint = error.diag.constraint_name
     shard = re.fullmatch(r"(\w+)(_\d{6,})", table or "")
     if shard is None or shard[1] not in Base.metadata.tables:
         return table, constraint

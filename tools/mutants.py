@@ -196,7 +196,8 @@ def copy_of_the_checkout(number: int) -> Path:
 def changed_lines(path: str, copy: Path) -> set[int]:
     """Return the line numbers of all statements in a file that differ between the checkout and the copy."""
     text = (ROOT / path).read_text()
-    before, after = text.splitlines(), (copy / path).read_text().splitlines()
+    before = text.splitlines()
+    after = (copy / path).read_text().splitlines()
     matcher = difflib.SequenceMatcher(None, before, after, autojunk=False)
     changed = {
         line
@@ -322,7 +323,8 @@ class Judge:
 
         Return None if all tests pass, or if no test fails within the time limit.
         """
-        given, output = copy / "tests.txt", copy / "output.txt"
+        given = copy / "tests.txt"
+        output = copy / "output.txt"
         # Give the test run its own temporary directory. Each pytest run resets the permissions of pytest's shared
         # temporary directory, which locks out database servers that run under other OS accounts.
         temporary = Path(tempfile.gettempdir(), f"mesh_storage-mutants-{copy.name}")

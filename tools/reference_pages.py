@@ -209,7 +209,8 @@ def attributes(kind: type) -> str:
     module = ast.parse(inspect.getsource(sys.modules[SOURCE_MODULES.get(kind, kind.__module__)]))
     definition = next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)
     made = [each.body for each in definition.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
-    lines, has_repositories = [], kind in (mesh_storage.UnitOfWork, mesh_storage.StorageView)
+    lines = []
+    has_repositories = kind in (mesh_storage.UnitOfWork, mesh_storage.StorageView)
     for assignment, target, text in documented([*definition.body, *(each for body in made for each in body)]):
         name = target.removeprefix("self.")
         hint = f": {ast.unparse(assignment.annotation)}" if isinstance(assignment, ast.AnnAssign) else ""

@@ -152,7 +152,8 @@ def downgrade() -> None:
     A database of the Go service is recognized by its `ulid` domain. In such a database, the columns that revision 0023
     widened are changed back to `varchar(64)`, which rewrites their tables.
     """
-    stay, longer = _is_of_the_go_service(), LONGER
+    stay = _is_of_the_go_service()
+    longer = LONGER
     if stay:
         longer = {table: columns for table, columns in LONGER.items() if _is_longer(table, columns[0])}
         legacy_preflight.check_dependents(op.get_bind(), longer)

@@ -8,7 +8,8 @@ revision = "0026"
 down_revision = "0025"
 oldest_release = "0014"
 
-BY_NAME, BY_ID = "nodes_mesh_id_node_name_idx", "nodes_mesh_id_node_id_idx"
+BY_NAME = "nodes_mesh_id_node_name_idx"
+BY_ID = "nodes_mesh_id_node_id_idx"
 
 
 def upgrade() -> None:

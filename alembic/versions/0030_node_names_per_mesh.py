@@ -18,7 +18,9 @@ down_revision = "0029"
 # Earlier releases assume that a name identifies one node.
 oldest_release = "0028"
 
-KEY, PER_MESH, REBUILT = "nodes_node_name_key", "nodes_mesh_id_node_name_idx", "nodes_node_name_downgrade_idx"
+KEY = "nodes_node_name_key"
+PER_MESH = "nodes_mesh_id_node_name_idx"
+REBUILT = "nodes_node_name_downgrade_idx"
 EXCEPTIONS = {"ban-drop-constraint": "the release whose head revision is 0028 works without the constraint"}
 DOWNGRADE_EXCEPTIONS = {
     "require-concurrent-index-deletion": "the constraint takes the index name in the same transaction"

@@ -42,7 +42,8 @@ class Follower:
     async def vote(self, term: int, candidate: str, last_term: int, last_index: int) -> Answer:
         """Vote for a candidate whose log is at least as up to date as this server's (Raft paper, section 5.4.1)."""
         async with self._storage.unit_of_work() as uow:
-            log, granted = uow.consensus_log, True
+            log = uow.consensus_log
+            granted = True
             try:
                 await log.vote(term, candidate)
             except ConflictError:

@@ -88,7 +88,8 @@ class Play:
     async def _draw(self, person: str) -> None:
         """Request a ticket for one person, retrying until a ticket is issued."""
         clock = asyncio.get_running_loop().time
-        asked_at, number = clock(), None
+        asked_at = clock()
+        number = None
         while number is None:
             with suppress(OSError):
                 number = await call(self._leader, "draw", person)

@@ -34,7 +34,8 @@ class Tickets:
                 log = uow.consensus_log
                 state = await log.hard_state()
                 if self._applied < state.snapshot_index and (snapshot := await log.snapshot()):
-                    self._numbers, self._applied = json.loads(snapshot.data), snapshot.index
+                    self._numbers = json.loads(snapshot.data)
+                    self._applied = snapshot.index
                     self._changed.notify_all()
                 entries = await log.range(self._applied + 1, state.commit_index)
             if not entries:

@@ -135,7 +135,8 @@ async def set_link(link: Link, storage: Storage) -> None:
     async with storage.begin() as uow:
         existing = await uow.routes.between(link.source, link.target)
         for route in existing:
-            route.status, route.latency_ms = state, link.latency_ms
+            route.status = state
+            route.latency_ms = link.latency_ms
             await uow.routes.update(route)
         if not existing:
             await uow.routes.add(

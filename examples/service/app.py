@@ -59,7 +59,9 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
         async with storage.begin() as uow:
             await (await uow.session.connection()).run_sync(migrate)
         async with storage.mirror("routing_table") as table, storage.mirror("runtime_config", prefix=PREFIX) as config:
-            app.state.storage, app.state.routing_table, app.state.config = storage, table, config
+            app.state.storage = storage
+            app.state.routing_table = table
+            app.state.config = config
             works = [stand_for_leader(storage, name), *workers(storage, config)]
             async with running(*works, on_failure=app.state.on_failure):
                 yield

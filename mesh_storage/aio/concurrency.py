@@ -178,7 +178,8 @@ class AsyncTurn:
 
     async def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
-        loop, end = running_loop(), math.inf if timeout is None else clock.now() + timeout
+        loop = running_loop()
+        end = math.inf if timeout is None else clock.now() + timeout
         # With uvloop, a timer may fire slightly early, because its timers have millisecond resolution.
         while not self._is_given and (timeout is None or (timeout := end - clock.now()) > 0):
             self._waiting = loop.create_future()

@@ -17,7 +17,8 @@ from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.messaging.handler_call import HandlerCall
 from mesh_storage.tables.pagination import MAX_ROWS
 
-_BUSY_THRESHOLD, _CLAIM_DELAY_S = 20, 0.01
+_BUSY_THRESHOLD = 20
+_CLAIM_DELAY_S = 0.01
 """With 20 or more calls in flight, the worker waits 10 ms before it claims again.
 
 More handlers finish during that delay, and claiming several deliveries costs little more than claiming one.
@@ -35,7 +36,8 @@ class AsyncConcurrentConsumer(AsyncConsumer):
     _handler_context = AsyncLazyUnitOfWorkContext
 
     async def _consume(self) -> None:
-        self._has_room, self._suspects = asyncio.Event(), deque[HandlerCall]()
+        self._has_room = asyncio.Event()
+        self._suspects = deque[HandlerCall]()
         self._suspect: HandlerCall | None = None
         self._in_flight = set[HandlerCall]()
         self._running: list[Any] = []
@@ -55,7 +57,8 @@ class AsyncConcurrentConsumer(AsyncConsumer):
             self._running.remove(ended)
             # This re-raises any `BaseException` from a handler that is not an `Exception`, which stops the worker.
             ended.result()
-        concurrency, size = self._options.concurrency, self._options.call_size
+        concurrency = self._options.concurrency
+        size = self._options.call_size
         free_slots = concurrency - len(self._in_flight) - ceil(len(self._suspects) / size)
         try:
             if free_slots > 0:

@@ -90,7 +90,8 @@ class AsyncLease:
 
     async def __aexit__(self, *_: object) -> None:
         """Release the lease. If that fails, a warning is logged and the lease expires after its TTL."""
-        term, renewal = self._term, self._renewal
+        term = self._term
+        renewal = self._renewal
         self._renewal = None
         # In a forked child, the lease belongs to the parent process.
         if term is None or renewal is None or term.process.is_inherited:

@@ -367,7 +367,8 @@ class AsyncMeshStorage(AsyncStorageView):
         messages_age = None
         if messages_older_than is not None:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
-        total, options = Maintained(), TransactionOptions(autocommit=True)
+        total = Maintained()
+        options = TransactionOptions(autocommit=True)
         while True:
             async with AsyncUnitOfWorkContext(self, self._pool, options) as uow:
                 removed = await uow.maintenance.step(changes_age, messages_age)
@@ -679,7 +680,8 @@ class AsyncMeshStorage(AsyncStorageView):
             await run_to_end(self._close)
 
     def __repr__(self) -> str:
-        pool, server = self._pool, self._server
+        pool = self._pool
+        server = self._server
         use = "closed" if pool.closed else f"open, {pool.in_use} of {pool.size} connections in use"
         return f"<{type(self).__name__} on {server.kind} {server.address}: {use}>"
 

@@ -50,7 +50,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise MeshStorageError(
                 "this unit of work is already open; call begin() or unit_of_work() again for another one"
             )
-        self._is_open, self._started_at = True, now()
+        self._is_open = True
+        self._started_at = now()
         observer = self._pool.observer
         self._telemetry = telemetry = (
             None if observer is None or self._options.overflow or not self.is_observed else observer.begin(self.retry)
@@ -68,7 +69,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        transaction, telemetry = self.transaction, self._telemetry
+        transaction = self.transaction
+        telemetry = self._telemetry
         try:
             try:
                 if error is None and self._commits:

@@ -138,8 +138,10 @@ class _Script:
         self._to_create = None if selection.to_create is None else [name.encode() for name in selection.to_create]
         self._to_refill = {name.encode(): target_name for name, target_name in selection.to_refill.items()}
         self._report = report
-        self._rows, self._loaded = selection.rows, 0
-        self._indexes, self._built = indexes, 0
+        self._rows = selection.rows
+        self._loaded = 0
+        self._indexes = indexes
+        self._built = 0
         self._entry: list[bytes] = []
         self._name = self._kind = b""
         """The name and type from the current entry's header. Both are empty in the preamble of the script."""
@@ -153,7 +155,8 @@ class _Script:
         for line in script:
             if header := _HEADER.match(line):
                 self._execute()
-                self._name, self._kind = header["name"], header["kind"]
+                self._name = header["name"]
+                self._kind = header["kind"]
                 self._entry.append(line)
             elif line.startswith(b"COPY ") and line.endswith(b" FROM stdin;\n"):
                 self._execute()
@@ -180,8 +183,10 @@ class _Script:
         return False
 
     def _execute(self) -> None:
-        entry, kind = b"".join(self._entry), self._kind
-        self._entry, self._kind = [], b""
+        entry = b"".join(self._entry)
+        kind = self._kind
+        self._entry = []
+        self._kind = b""
         if not entry or (kind and not self._creates(entry)):
             return
         if kind == b"FK CONSTRAINT":
@@ -278,7 +283,8 @@ def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
 
     No row can equal the marker, because COPY escapes backslashes.
     """
-    rows, size = list[bytes](), 0
+    rows = list[bytes]()
+    size = 0
     for row in script:
         if row == b"\\.\n":
             yield rows, size
@@ -286,7 +292,8 @@ def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
         rows.append(row)
         if (size := size + len(row)) > _BLOCK:
             yield rows, size
-            rows, size = list[bytes](), 0
+            rows = list[bytes]()
+            size = 0
     raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 

@@ -91,7 +91,8 @@ def count(connection: Driver, names: Mapping[str, Name]) -> dict[str, int]:
 
 def describe(connection: Driver, location: Location, names: Mapping[str, Name], oids: list[int], tool: str) -> Manifest:
     """Build the manifest from this transaction's snapshot. Raise an error if the backup would be incomplete."""
-    revision, library_oids = location.revision, [*location.tables.values()]
+    revision = location.revision
+    library_oids = [*location.tables.values()]
     if revision is None or revision not in deploy.revisions():
         deploy.check(revision, location.oldest_release)
         # A later release has upgraded the schema, but the schema is still compatible with this release. The manifest
@@ -135,7 +136,8 @@ def sequences(connection: Driver, oids: list[int]) -> list[str]:
 
 def copied(connection: Driver, oids: Mapping[str, int], expected: Mapping[str, int]) -> Callable[[], int]:
     """Return a function that queries how many rows other connections have copied out of the tables so far."""
-    known, done = {oid: table for table, oid in oids.items()}, dict[str, int]()
+    known = {oid: table for table, oid in oids.items()}
+    done = dict[str, int]()
 
     def ask() -> int:
         connection.execute("SELECT pg_stat_clear_snapshot()")

@@ -66,7 +66,8 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
     # An ACCESS SHARE lock conflicts only with ACCESS EXCLUSIVE. The gate sessions request ACCESS EXCLUSIVE, so they
     # have to wait for this lock. Units of work are not blocked by this lock.
     _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
-    order, contended_attempts = [*tables], 0
+    order = [*tables]
+    contended_attempts = 0
     while (busy_table := _try(connection, order, end)) is not None:
         if time.monotonic() > end:
             table = busy_table.removeprefix("ONLY ")

@@ -152,7 +152,8 @@ class Manifest(_Strict):
 
     def write(self, backup: Path, progress: Callable[[int, int], None]) -> Self:
         """Add the checksums of the backup's files to the manifest, and write the manifest into the backup directory."""
-        names, files = sorted(_files(backup)), dict[str, str]()
+        names = sorted(_files(backup))
+        files = dict[str, str]()
         for name in names:
             files[name] = _checksum(backup, name)
             progress(len(files), len(names))

@@ -57,7 +57,8 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
             "and recreate it after the restore",
             sqlstate=refusal.sqlstate,
         ) from error
-    lost, gone = before - _granted(connection, oids), attached - _attached(connection, oids)
+    lost = before - _granted(connection, oids)
+    gone = attached - _attached(connection, oids)
     if lost or gone:
         again, attached_again = _at_head(session, connection, location)
         if again == before:

@@ -91,7 +91,8 @@ def empty(existing: Existing) -> _Dropped:
 @contextmanager
 def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Generator[None]:
     """Prepare the emptied tables for loading. After the block, recreate the dropped objects and `foreign_keys`."""
-    connection, oids = existing.connection, existing.oids
+    connection = existing.connection
+    oids = existing.oids
     with _triggers_off(existing):
         if existing.location.tables:
             execute(connection, f"DELETE FROM {quoted(existing.location.namespace, table_names.VERSION_TABLE)}")

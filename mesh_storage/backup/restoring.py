@@ -85,7 +85,8 @@ def restore(
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The database cannot be reached, or its disk is full.
     """
-    source, report = checked_path(path), checked_report(progress)
+    source = checked_path(path)
+    report = checked_report(progress)
     check_jobs(jobs)
     check_flag("overwrite", overwrite)
     manifest = read_checked(source, report)
@@ -171,7 +172,8 @@ def _version_table(manifest: Manifest) -> str:
 
 def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selection:
     """Select the archive entries to restore, and create the prerequisites of the tables that do not exist yet."""
-    connection, version_table = existing.connection, _version_table(manifest)
+    connection = existing.connection
+    version_table = _version_table(manifest)
     target_names = {table: table for table in existing.location.tables}
     if target_names:
         target_names[version_table] = table_names.VERSION_TABLE
@@ -205,7 +207,8 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
 
 def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, manifest: Manifest) -> None:
     """Check the loaded rows against the manifest, then update the sequences, change log, schema and statistics."""
-    connection, location = existing.connection, existing.location
+    connection = existing.connection
+    location = existing.location
     library_tables = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
     counted = library_tables | manifest.own_tables
     version_table = quoted(

@@ -43,7 +43,8 @@ def verify(path: str | os.PathLike[str], *, jobs: int = JOBS, progress: Report |
         UnavailableError: The backup could not be verified, because the bundled server did not start or a disk is full.
     """
     check_jobs(jobs)
-    source, report = checked_path(path), checked_report(progress)
+    source = checked_path(path)
+    report = checked_report(progress)
     try:
         manifest = read_checked(source, report)
         with closing(open_server(_temporary(), space=2 * manifest.size)) as server:

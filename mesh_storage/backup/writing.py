@@ -90,7 +90,8 @@ def backup(
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The disk is full, or the database cannot be reached.
     """
-    target, report = checked_path(path), checked_report(progress)
+    target = checked_path(path)
+    report = checked_report(progress)
     named = [validation.text("tables", name) for name in validation.many("tables", tables)]
     check_jobs(jobs)
     check_flag("verify", verify)
@@ -132,7 +133,8 @@ def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) 
 
 
 def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
-    major, version = client_tools.server_major(connection), client_tools.server_version(connection)
+    major = client_tools.server_major(connection)
+    version = client_tools.server_version(connection)
     suitable = client_tools.suitable(major, server=version, tls=bool(connection.pgconn.ssl_in_use))
     environment, public = client_tools.same_server(connection)
     location, service = _find_tables(connection, named)
@@ -144,10 +146,8 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
         execute(connection, f"LOCK TABLE {listed} IN ACCESS SHARE MODE")
         location, service = _find_tables(connection, named)
         oids = {**location.tables, **service.oids}
-        snapshot, lock_timeout = (
-            value(connection, "SELECT pg_export_snapshot()"),
-            value(connection, "SHOW lock_timeout"),
-        )
+        snapshot = value(connection, "SELECT pg_export_snapshot()")
+        lock_timeout = value(connection, "SHOW lock_timeout")
         common = [f"--dbname={public}", "--no-password", f"--lock-wait-timeout={lock_timeout}"]
         common += [f"--snapshot={snapshot}", "--no-owner", "--no-privileges", "--no-tablespaces"]
         common += ["--no-publications", "--no-security-labels"]
@@ -167,7 +167,8 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
         app_tables.warn_about_omitted_tables(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]
-        copied, total = catalog.copied(connection, oids, manifest.rows), sum(manifest.rows.values())
+        copied = catalog.copied(connection, oids, manifest.rows)
+        total = sum(manifest.rows.values())
         client_tools.run(
             [tools.directory / "pg_dump", *common, *selecting, *output],
             environment=environment,

@@ -38,7 +38,8 @@ class _Upsert(Operation):
         self.name = name
         self.is_sharded = entries is NODE_STATES
         self.weight = 16 if entries is NODE_STATES else 1  # A late heartbeat would make its node look lost.
-        self._entries, self._statement = entries, statement
+        self._entries = entries
+        self._statement = statement
 
     def batch(self, items: list[Item]) -> Batch | None:
         encoded = [

@@ -27,7 +27,8 @@ Item = tuple[Message, timedelta | None, timedelta | None, str | None]
 """The message, and its validated delay, time until expiry and ordering key."""
 
 _PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")
-_CONTENT, _KEY = _PARAMETERS.index("content"), _PARAMETERS.index("key")
+_CONTENT = _PARAMETERS.index("content")
+_KEY = _PARAMETERS.index("key")
 
 
 class _Insert(Operation):
@@ -36,7 +37,9 @@ class _Insert(Operation):
     writes = is_sharded = True
 
     def __init__(self, name: str, statement: Statement, *, is_keyed: bool = False) -> None:
-        self.name, self._statement, self._is_keyed = name, statement, is_keyed
+        self.name = name
+        self._statement = statement
+        self._is_keyed = is_keyed
 
     def batch(self, items: list[Item]) -> Batch | None:
         by_id: dict[str, Row] = {}

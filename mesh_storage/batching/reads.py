@@ -27,7 +27,8 @@ class _EntryRead(Operation):
 
     def __init__(self, repository: str, table: TableStatements[Any]) -> None:
         self.is_sharded = repository == "node_states"  # Even a single read of a message queries every shard.
-        self.name, self._table = f"{repository}.get", table
+        self.name = f"{repository}.get"
+        self._table = table
 
     def bind(self, is_required: bool, /, key: object) -> Binding:  # noqa: FBT001 - set by `partial`
         return self, None, (key, self._table.check_key.one(key), is_required)
@@ -61,7 +62,9 @@ class _ModelRead(Operation):
     writes = is_sharded = False
 
     def __init__(self, repository: str, model: Model[Any], sessions: SessionFactory) -> None:
-        self.name, self._model, self._sessions = f"{repository}.get", model, sessions
+        self.name = f"{repository}.get"
+        self._model = model
+        self._sessions = sessions
         self._positions = [[*model.columns].index(name) for name in model.keys]
 
     def bind(self, is_required: bool, /, key: Any, *more: Any) -> Binding:  # noqa: FBT001 - set by `partial`

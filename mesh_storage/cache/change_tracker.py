@@ -98,7 +98,8 @@ class ChangeTracker:
                 self._keys[aggregate, key] = max(moment.number, self._keys.get((aggregate, key), 0))
                 self._tables[aggregate] = max(moment.number, self._tables.get(aggregate, 0))
             if not overtaken:
-                self.moment, self._snapshot = moment, changed.snapshot
+                self.moment = moment
+                self._snapshot = changed.snapshot
             if asked >= self._latest.asked:
                 self._latest = _Lookup(asked, changed.now, commit)
             self._forget()

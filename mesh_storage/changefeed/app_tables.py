@@ -130,7 +130,8 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
 
 
 def _app_table(table: _CatalogRow, model: Any) -> AppTable:
-    alias, logged = f"own_{table.oid}", f"{table.oid}.{table.signature}"
+    alias = f"own_{table.oid}"
+    logged = f"{table.oid}.{table.signature}"
     # Cast only the keys that were logged for this table, because the keys of other tables may not be valid for its key
     # types.
     key = f"CASE changed.aggregate WHEN '{logged}' THEN changed.key END"

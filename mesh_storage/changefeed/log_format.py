@@ -20,7 +20,8 @@ EXPIRY = {table: f"{WATCHED[table][0]}.expiry" for table in EXPIRING}
 updates, but caches must invalidate the row."""
 REPOSITORIES = (*(name for name, _ in WATCHED.values()), "messages", "node_states", "consensus_log")
 """The names of all library repositories, including repositories that cannot be watched."""
-ROWS, TRUNCATE = "mesh_watch_rows", "mesh_watch_truncate"
+ROWS = "mesh_watch_rows"
+TRUNCATE = "mesh_watch_truncate"
 """The names of the triggers on each watched table."""
 OF_PARTITIONS = "mesh_watch_partitions"
 """The name of the row trigger on a partitioned table. Partitions inherit this trigger, and may also have their own row

@@ -15,7 +15,9 @@ class Snapshot(dict[str, Any]):
 
     # List the read methods explicitly, for tools that omit members inherited from a built-in base class.
     if not TYPE_CHECKING:
-        get, items, values = dict.get, dict.items, dict.values
+        get = dict.get
+        items = dict.items
+        values = dict.values
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Snapshot, (dict(self),)

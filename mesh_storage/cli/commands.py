@@ -133,7 +133,8 @@ def _replica(health: ReplicaHealth) -> dict[str, object]:
 def _schema(_options: argparse.Namespace, server: Server) -> Answer:
     health = _reachable_health(server)
     known = schema.revisions()
-    current, head = health.revision, health.head
+    current = health.revision
+    head = health.head
     pending = known[known.index(current) + 1 :] if current in known else known if current is None else ()
     fields = {"current": current, "head": head, "pending": list(pending)}
     text = f"current {current or 'none'}, head {head}, pending {', '.join(pending) or 'none'}"
@@ -264,7 +265,8 @@ def _verify(options: argparse.Namespace) -> Answer:
 def _backup_result(done: str, path: str, manifest: Manifest, more: str = "") -> Answer:
     fields = {"path": path, "created": manifest.created.isoformat()}
     fields |= manifest.model_dump(include={"revision", "server_version", "tool_version", "rows"})
-    rows, taken = sum(manifest.rows.values()), f"{manifest.created:%Y-%m-%d %H:%M:%S %Z}"
+    rows = sum(manifest.rows.values())
+    taken = f"{manifest.created:%Y-%m-%d %H:%M:%S %Z}"
     return Exit.OK, fields, f"{done}: {path} ({rows:,} rows, schema {manifest.revision}, taken {taken}{more})"
 
 

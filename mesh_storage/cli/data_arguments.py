@@ -85,7 +85,8 @@ def _positive(text: str) -> int:
 
 def _meshes(add: AddCommand) -> None:
     _limit(add("list", "list the meshes with their numbers of nodes"))
-    new, change = add("add", "add a mesh"), add("set", "change a mesh")
+    new = add("add", "add a mesh")
+    change = add("set", "change a mesh")
     delete = add("delete", "delete a mesh with its nodes and their routes")
     for command in (new, change, delete):
         command.add_argument("name", metavar="NAME", help="name of the mesh")
@@ -109,8 +110,10 @@ def _nodes(add: AddCommand) -> None:
     listing.add_argument("--selector", action="append", help=f"list only {_SELECTOR_HELP}")
     listing.add_argument("--lost", action="store_true", help="list only nodes that a service has marked as lost")
     _limit(listing)
-    show, new = add("show", "show a node with its state, routes and backlog"), add("add", "add a node")
-    change, delete = add("set", "change a node"), add("delete", "delete a node with its routes")
+    show = add("show", "show a node with its state, routes and backlog")
+    new = add("add", "add a node")
+    change = add("set", "change a node")
+    delete = add("delete", "delete a node with its routes")
     label = add("label", "set and remove labels of a node")
     for command in (show, new, change, label, delete):
         command.add_argument("name", metavar="NAME", help=f"name{'' if command is new else ' or id'} of the node")
@@ -130,7 +133,9 @@ def _routes(add: AddCommand) -> None:
     listing.add_argument("--node", metavar="NAME", help="list only the routes that start or end at this node")
     listing.add_argument("--mesh", metavar="NAME", help="mesh of --node, or list the routes that start in this mesh")
     _limit(listing)
-    new, change, delete = add("add", "add a route"), add("set", "change a route"), add("delete", "delete a route")
+    new = add("add", "add a route")
+    change = add("set", "change a route")
+    delete = add("delete", "delete a route")
     for command in (new, change, delete):
         or_id = "" if command is new else ", or the id of the route"
         command.add_argument("source", metavar="SOURCE", help=f"name or id of the node where the route starts{or_id}")
@@ -153,7 +158,8 @@ def _config(add: AddCommand) -> None:
         "prefix", nargs="?", default="", metavar="PREFIX", help="list only keys that start with PREFIX"
     )
     _limit(listing)
-    get, change = add("get", "print the value of a setting as JSON"), add("set", "create or replace a setting")
+    get = add("get", "print the value of a setting as JSON")
+    change = add("set", "create or replace a setting")
     delete = add("delete", "delete a setting")
     for command in (get, change, delete):
         command.add_argument("key", metavar="KEY", help="key of the setting")
@@ -162,7 +168,8 @@ def _config(add: AddCommand) -> None:
 
 
 def _queue(add: AddCommand) -> None:
-    backlog, dead = add("backlog", "count the unacknowledged deliveries by state"), add("dead", "list dead letters")
+    backlog = add("backlog", "count the unacknowledged deliveries by state")
+    dead = add("dead", "list dead letters")
     receiver = "receiver of the messages, usually a node's name or id"
     for command in (backlog, dead):
         command.add_argument("receiver", nargs="?", metavar="RECEIVER", help=f"{receiver} (default: all receivers)")

@@ -18,7 +18,8 @@ def progress_bar(first_step: str) -> Generator[Callable[[str, int, int], None]]:
 
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), MofNCompleteColumn()
     with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
-        task, current = bar.add_task(first_step, total=None), first_step
+        task = bar.add_task(first_step, total=None)
+        current = first_step
 
         def report(step: str, done: int, total: int) -> None:
             nonlocal current

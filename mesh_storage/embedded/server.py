@@ -128,14 +128,16 @@ class EmbeddedServer:
                 raise ConnectionError(f"the supervisor of the bundled PostgreSQL does not respond in {self._sockets}")
             time.sleep(0.05)  # The supervisor may be recreating the socket.
         self._control.close()
-        self._control, self._process = control, os.getpid()
+        self._control = control
+        self._process = os.getpid()
 
     @classmethod
     def _join(cls, home: Path, version: str, *, temporary: bool) -> EmbeddedServer:
         """Connect to the supervisor process, and start it first if it is not running."""
         deadline = time.monotonic() + _START_TIMEOUT_S
         while time.monotonic() < deadline:
-            path, control = Path(), None
+            path = Path()
+            control = None
             with suppress(OSError, ValueError):
                 path = Path((home / "control").read_text())
                 control = _connect(path)

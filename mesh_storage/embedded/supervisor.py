@@ -137,7 +137,9 @@ class Supervisor:
     """Manages a server, its clients and its files. If run as root, `account` is the server's uid and gid."""
 
     def __init__(self, home: str, sockets: str, programs: str, account: list[int], *, temporary: bool) -> None:
-        self._home, self._sockets, self._programs = Path(home), Path(sockets), Path(programs)
+        self._home = Path(home)
+        self._sockets = Path(sockets)
+        self._programs = Path(programs)
         self._data = self._home / "data"
         self._account = account
         self._temporary = temporary

@@ -24,7 +24,9 @@ class ExpiringEntries(KeyValueStatements[M]):
     def __init__(self, model: type[M]) -> None:
         created_at = f"CASE WHEN {_HAS_EXPIRED} THEN excluded.created_at ELSE entry.created_at END"
         super().__init__(model, f", created_at = {created_at}, expires_at = excluded.expires_at")
-        table, columns, returning = self.table.name, self.columns, f"RETURNING {self._generated}"
+        table = self.table.name
+        columns = self.columns
+        returning = f"RETURNING {self._generated}"
 
         def statement(sql: str) -> Statement:
             return Statement(sql, value=self._kind, expected_version="bigint", ttl="interval", limit="integer")

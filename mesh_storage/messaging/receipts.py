@@ -26,7 +26,8 @@ def decode(receipt: str) -> tuple[str, str, int]:
     """Return the receiver, message id and lease token that a receipt encodes."""
     with suppress(ValueError, struct.error):
         decoded = base64.urlsafe_b64decode(f"{receipt[:_MAX_LENGTH]}==")
-        (token,), (receiver, message_id) = struct.unpack_from("!q", decoded, 4), decoded[12:].decode().split("\0")
+        (token,) = struct.unpack_from("!q", decoded, 4)
+        (receiver, message_id) = decoded[12:].decode().split("\0")
         if receiver and message_id and encode(receiver, message_id, token) == receipt:
             return receiver, message_id, token
     raise InvalidInputError(

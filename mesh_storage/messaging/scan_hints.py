@@ -18,7 +18,8 @@ BEGINNING = datetime.min.replace(tzinfo=UTC)
 _FROM_THE_BEGINNING_S = 0.25
 """Seconds between scans that start at the beginning of the index. These scans find rows that were committed late and
 therefore sort before the low-water mark."""
-LONG_S, _PAUSE = 0.005, 50
+LONG_S = 0.005
+_PAUSE = 50
 """The threshold and the backoff factor for slow scans from the beginning of the index.
 
 Such a scan is slow if it exceeds the duration of a scan from the low-water mark by more than `LONG_S` seconds. After a

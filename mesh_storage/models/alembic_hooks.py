@@ -106,8 +106,10 @@ def nested_in(environment: Any) -> Generator[None]:
 
 def _serialize_environments(alembic: Any) -> None:
     """Patch Alembic so that only one thread at a time is inside an environment. The lock is reentrant."""
-    environment, lock = alembic.EnvironmentContext, _ENVIRONMENT_LOCK
-    enter, leave = environment.__enter__, environment.__exit__
+    environment = alembic.EnvironmentContext
+    lock = _ENVIRONMENT_LOCK
+    enter = environment.__enter__
+    leave = environment.__exit__
 
     def wait_and_enter(context: Any) -> Any:
         lock.acquire()
@@ -121,7 +123,8 @@ def _serialize_environments(alembic: Any) -> None:
             with suppress(RuntimeError):
                 lock.release()
 
-    environment.__enter__, environment.__exit__ = wait_and_enter, exit_and_unlock
+    environment.__enter__ = wait_and_enter
+    environment.__exit__ = exit_and_unlock
 
 
 def _check_names(context: Any) -> None:

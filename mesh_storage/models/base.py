@@ -80,7 +80,8 @@ class _LazyInstanceState:
     def __get__(self, entity: Base | None, owner: type[Base]) -> InstanceState[Any]:
         if entity is None or not (is_new(entity) or vars(entity).keys() >= {*key_names(owner)}):
             raise AttributeError("_sa_instance_state")
-        values, mapper = vars(entity), owner.__mapper__
+        values = vars(entity)
+        mapper = owner.__mapper__
         state = InstanceState(entity, mapper.class_manager)
         if not is_new(entity):
             state.key = mapper.identity_key_from_primary_key(tuple(values[name] for name in key_names(owner)))
@@ -105,8 +106,10 @@ class Base(DeclarativeBase):
         if (state := vars(self).get("_sa_instance_state")) is not None:
             # Create a new instance state, because a copied state would still refer to the original object.
             copied_state = vars(copied)["_sa_instance_state"] = InstanceState(copied, state.manager)
-            copied_state.key, copied_state.expired_attributes = state.key, set(state.expired_attributes)
-            copied_state.committed_state, copied_state.modified = dict(state.committed_state), state.modified
+            copied_state.key = state.key
+            copied_state.expired_attributes = set(state.expired_attributes)
+            copied_state.committed_state = dict(state.committed_state)
+            copied_state.modified = state.modified
         return copied
 
     def __repr__(self) -> str:

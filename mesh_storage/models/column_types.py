@@ -83,5 +83,6 @@ def not_empty(column: str) -> CheckConstraint:
 
 def in_python(time: str) -> str:
     """Return SQL that clamps a timestamp to the range of Python's `datetime`, mapping NULL to the maximum."""
-    first, last = "0001-01-01 00:00:00+00", "9999-12-31 23:59:59.999999+00"
+    first = "0001-01-01 00:00:00+00"
+    last = "9999-12-31 23:59:59.999999+00"
     return f"greatest(least({time}, timestamptz '{last}'), timestamptz '{first}')"

@@ -18,7 +18,8 @@ from mesh_storage.models.labels import LabelsAttribute
 
 def quick_constructor(model: Any) -> Callable[..., None]:
     """Return a fast `__init__` that wraps the model's instrumented `__init__`. The mapper must be configured."""
-    instrumented, manager = model.__init__, model.__mapper__.class_manager
+    instrumented = model.__init__
+    manager = model.__mapper__.class_manager
     are_columns = frozenset(attribute_names(model)).issuperset
     dispatchers: list[Any] = [manager[name].dispatch for name in attribute_names(model)]
     # SQLAlchemy modifies these listener collections in place, so the references stay current.
@@ -34,7 +35,8 @@ def quick_constructor(model: Any) -> Callable[..., None]:
             if not are_columns(values):
                 _check_names(model, values)
             elif not any(on_set) and len(on_init) == builtin_listener_count:
-                self._written, self.__dict__ = UNWRITTEN, values
+                self._written = UNWRITTEN
+                self.__dict__ = values
                 return
         instrumented(self, **values)
 

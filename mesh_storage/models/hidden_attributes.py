@@ -96,7 +96,8 @@ def differ_unlisted(stored: Base, entity: Base) -> bool:
 
     Updates do not write deferred attributes.
     """
-    read, model = vars(entity) | inspect(entity).committed_state, type(stored)
+    read = vars(entity) | inspect(entity).committed_state
+    model = type(stored)
     slots = map(unlisted, deferred_names(model))
     return any(getattr(stored, slot) != getattr(entity, slot, None) for slot in slots) and all(
         value == read.get(name)

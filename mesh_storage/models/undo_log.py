@@ -119,7 +119,9 @@ def _restore(reference: ref[Base], values: dict[str, Any], originals: dict[str, 
     entity = reference()
     if entity is None:
         return
-    state, current, renewed = inspect(entity), vars(entity), renewed_names(type(entity))
+    state = inspect(entity)
+    current = vars(entity)
+    renewed = renewed_names(type(entity))
     if isinstance(entity, Versioned):
         setattr(entity, UNDONE, current.get(version_name(type(entity))))
     if state.session is not None:

@@ -104,7 +104,8 @@ class NodeListing(Listing[M]):
         selected: Rows | None = None,
         is_paged: bool = True,
     ) -> None:
-        self.criteria, filters = [*criteria], dict[str, Any]()
+        self.criteria = [*criteria]
+        filters = dict[str, Any]()
         if isinstance(status, str):
             filters["status"] = validation.text("status", status, 255)
         elif status is not None:
@@ -145,10 +146,8 @@ class NodeListing(Listing[M]):
     def after(self, cursor: str) -> KeysetPosition:
         """Decode a pagination cursor into a sort key. Cursors from earlier releases are also accepted."""
         position = pagination.decode(cursor)
-        kinds, is_marked = (
-            [*map(type, position)],
-            position[0] == blake2s(self._order.encode(), digest_size=6).hexdigest(),
-        )
+        kinds = [*map(type, position)]
+        is_marked = position[0] == blake2s(self._order.encode(), digest_size=6).hexdigest()
         if self._named == "id" and kinds == [str]:
             return position
         if self._named == "name" and is_marked and kinds == [str, str]:

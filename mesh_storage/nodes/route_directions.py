@@ -28,7 +28,8 @@ def build_conditions(direction: RouteDirection, a: Any, b: Any) -> list[Any]:
 
     If `b` is not None, the other end of the route must be node `b`.
     """
-    source, target = ROUTES.columns["source_node_id"], ROUTES.columns["target_node_id"]
+    source = ROUTES.columns["source_node_id"]
+    target = ROUTES.columns["target_node_id"]
     near, far = (target, source) if direction == "in" else (source, target)
     forward = [near == a]
     backward = [far == a]

@@ -113,7 +113,8 @@ def allows_load(load: Iterable[Any]) -> bool:
 @cache
 def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
     """Return whether a relationship joins without a subquery and is ordered only by its target's columns."""
-    target, secondary = relationship.mapper.local_table, cast("Any", relationship.secondary)
+    target = relationship.mapper.local_table
+    secondary = cast("Any", relationship.secondary)
     joins = (each for each in (relationship.primaryjoin, relationship.secondaryjoin) if each is not None)
     return (
         not relationship.entity.is_aliased_class

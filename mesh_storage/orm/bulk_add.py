@@ -34,7 +34,9 @@ class UniformBatch:
     """A batch of new library model objects that all have the same attributes set, with no None values."""
 
     def __init__(self, model: Model[Any], columns: Columns, held: list[dict[str, Any]]) -> None:
-        self._model, self._columns, self._given = model, columns, tuple(held[0])
+        self._model = model
+        self._columns = columns
+        self._given = tuple(held[0])
         self._generated = {} if "id" in held[0] else {"id": new_ids(model.columns["id"].info["prefix"], len(held))}
 
     @classmethod
@@ -71,7 +73,8 @@ class UniformBatch:
         If the transaction is rolled back, the database-generated values are removed from the objects.
         """
         positions = {name: position for position, name in enumerate(self._model.columns) if name not in self._given}
-        values_of_row, generated = itemgetter(*positions.values()), self._columns.generated - {*self._given}
+        values_of_row = itemgetter(*positions.values())
+        generated = self._columns.generated - {*self._given}
         writes.before.append(partial(_forget, list(map(ref, entities)), generated))
         for entity, row in zip(entities, self._model.read(rows), strict=True):
             entity.__dict__.update(zip(positions, values_of_row(row), strict=True))

@@ -36,7 +36,8 @@ def reload_columns(
 
 
 def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
-    key, by_identity = mapper.primary_key, {inspect(each).identity: each for each in entities}
+    key = mapper.primary_key
+    by_identity = {inspect(each).identity: each for each in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
     # ORM query, so objects with such listeners are reloaded through the session.
     has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)

@@ -76,8 +76,11 @@ class Values:
 
     def __init__(self, field: str, column: sa.Column[Any], ours: validation.Check | None = None) -> None:
         """Create a codec. `field` is the name used in errors, and `ours` is the validator for a library column."""
-        self._column, kind = column, column.type
-        self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
+        self._column = column
+        kind = column.type
+        self.field = field
+        self._kind = kind.dialect_impl(dialect())
+        self._stored = stored_type(kind)
         plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _SENT_UNCHANGED)
         # Let the server infer the type of an enum parameter, as a Session does. A migration may have created the column
         # as varchar.
@@ -108,7 +111,8 @@ class Values:
         parameter = sa.bindparam(name, values, type_=kind, required=values is None)
         if not self._is_inferred:
             return parameter
-        column, table = sa.column(self._column.name, self.sent_as), self._column.table
+        column = sa.column(self._column.name, self.sent_as)
+        table = self._column.table
         no_rows = sa.select(column).select_from(sa.table(table.name, schema=table.schema)).where(sa.false())
         return sa.func.coalesce(parameter, sa.func.array(no_rows.scalar_subquery()))
 
@@ -157,7 +161,8 @@ class Values:
             raise InvalidInputError(message, field=self.field) from error
 
     def _check_of_type(self) -> Callable[[Any], Any]:
-        field, kind = self.field, self._stored
+        field = self.field
+        kind = self._stored
         if isinstance(kind, sa.Integer):
             bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
             return validation.integer_check(field, -(2**bits), 2**bits - 1).one
@@ -167,7 +172,8 @@ class Values:
 
     def _check_other(self, value: Any) -> Any:
         """Reject values that the server would truncate or round, or that could not be read back."""
-        kind, scale = self._stored, getattr(self._stored, "scale", None)
+        kind = self._stored
+        scale = getattr(self._stored, "scale", None)
         if isinstance(value, (Json, Jsonb)):
             return jsonb.dumps(value.obj, self.field)
         validation.numeric_size(self.field, value)

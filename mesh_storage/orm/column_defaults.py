@@ -46,7 +46,9 @@ class Columns:
     """A model's attributes, grouped by where their values come from."""
 
     def __init__(self, model: Model[Any]) -> None:
-        self._model, mapper, columns = model, model.mapper, model.columns
+        self._model = model
+        mapper = model.mapper
+        columns = model.columns
         if not issubclass(type(mapper.local_table), (sa.Table, sa.Join)):
             raise InvalidInputError(
                 f"{model.name} is mapped to a query and has no table to write to; use the repository of a subclass",
@@ -172,7 +174,8 @@ def _has_constant(column: sa.Column[Any]) -> bool:
 
 
 def _constant(model: Model[Any], name: str) -> Any:
-    values, default = model.values[name], cast("Any", model.columns[name].default)
+    values = model.values[name]
+    default = cast("Any", model.columns[name].default)
     return values.received(sa.literal(values.send(default.arg), values.sent_as))
 
 

@@ -58,7 +58,10 @@ class _Compiled(Statement):
         self.sql = (_ARRAY.sub(lambda array: array_parameter(*array.groups()), sql) if of_arrays else sql).encode()
         self.tables |= {table}
         self.written = frozenset({table} if writes else ())
-        self.binary, self.writes, self.changes_versions, self.is_callers = binary, writes, writes, not of_arrays
+        self.binary = binary
+        self.writes = writes
+        self.changes_versions = writes
+        self.is_callers = not of_arrays
 
 
 _statement = lru_cache(_MAX_CACHED)(_Compiled)
@@ -107,7 +110,8 @@ class Query:
         return self._bound(required, None)[1]
 
     def _bound(self, parameters: Parameters, form: Any) -> Bound:
-        statement, processors = self.statement, self._processors
+        statement = self.statement
+        processors = self._processors
         values = self._compiled.construct_params(parameters, form and form.bindparams, not self._expands)
         if self._expands:  # Some parameters, such as a list of tuples, are expanded at execution time.
             expanded = self._compiled.construct_expanded_state(values)
@@ -192,7 +196,8 @@ class Expressions:
         Raises the same errors as `conditions`.
         """
         self.kept(("checked", entities), lambda: bool(self.conditions(entities)))
-        criteria, parameters = self.criteria, self.form.bindparams if self.form else ()
+        criteria = self.criteria
+        parameters = self.form.bindparams if self.form else ()
         for each in parameters:
             _check_parameter(each)
         if any(each.expanding for each in parameters):
@@ -204,7 +209,8 @@ class Expressions:
 
 
 def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
-    value, kind = parameter.effective_value, parameter.type
+    value = parameter.effective_value
+    kind = parameter.type
     if issubclass(value.__class__, (list, tuple, dict)):
         check_nested_size([value], "criteria")
     if isinstance(kind, sa.DateTime) and kind.timezone and hasattr(value, "tzinfo"):
@@ -276,5 +282,6 @@ def _list_as_array(element: Any) -> Any:
         return None
     is_text = isinstance(kind, sa.String) and not isinstance(kind, sa.Enum) and kind.length
     array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-    array.expanding, array.type = False, sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
+    array.expanding = False
+    array.type = sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
     return left == sa.any_(array) if element.operator is operators.in_op else left != sa.all_(array)

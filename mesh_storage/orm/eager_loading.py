@@ -45,7 +45,8 @@ class Related:
     """Loads one relationship of a model for many parent objects."""
 
     def __init__(self, model: Model[Any], relationship: RelationshipProperty[Any]) -> None:
-        self._model, self._relationship = model, relationship
+        self._model = model
+        self._relationship = relationship
         self._target: Model[Any] = model_of(relationship.mapper.class_)
 
     def select(self, entities: Sequence[Any]) -> Bound:
@@ -59,7 +60,8 @@ class Related:
 
     def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> None:
         """Set the relationship on each parent. Parents that refer to the same row share one related object."""
-        relationship, key = self._relationship, attrgetter(*self._target.keys)
+        relationship = self._relationship
+        key = attrgetter(*self._target.keys)
         known: dict[Any, Any] = {}
         by_number = defaultdict[int, dict[Any, Any]](dict)
         for row, related in zip(rows, self._target.load(rows), strict=True):
@@ -71,7 +73,8 @@ class Related:
             )
 
     def _query(self) -> Query:
-        model, parent = self._model, aliased(self._model.model)
+        model = self._model
+        parent = aliased(self._model.model)
         values = {internal("key", number): model.values[name] for number, name in enumerate(model.keys)}
         parents = numbered_rows(values)
         key_matches = [

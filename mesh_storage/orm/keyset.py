@@ -205,7 +205,8 @@ class Listing(Generic[M]):
         Raises:
             InvalidInputError: A criterion is invalid, or the sort order cannot be used for keyset pagination.
         """
-        self.model, self._selected = model, model.selected if selected is None else selected
+        self.model = model
+        self._selected = model.selected if selected is None else selected
         self._is_paged = is_paged
         if order_by is not None and isinstance(order_by, (str, tuple, list)):
             order_by = _resolve_names(model, order_by)
@@ -233,7 +234,8 @@ class Listing(Generic[M]):
 
     def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
         """Return the query for `limit` rows after the first `offset`, or for all of those rows if `limit` is None."""
-        kind, form = ("rows", limit is None, not offset, for_update, is_ordered), self._expressions.form
+        kind = ("rows", limit is None, not offset, for_update, is_ordered)
+        form = self._expressions.form
         if kind not in self._pages:
             rows = self._selected.where(*self._expressions.conditions(self._selected))
             rows = rows.order_by(*(key.ordered(has_nulls=True) for key in self._keys() if is_ordered))
@@ -309,7 +311,8 @@ class Listing(Generic[M]):
 
     def _keys(self, ties: Sequence[Any] = ()) -> list[_Key]:
         keys = [_key(with_arrays(each)) for each in self._expressions.order]
-        named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
+        named = {key.element for key in keys}
+        descending = bool(keys) and keys[-1].descending
         return keys + [_Key(column, descending) for column in ties or self.model.ties if column not in named]
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
@@ -318,7 +321,8 @@ class Listing(Generic[M]):
         The result contains the number of ORDER BY terms, a description of the sort order, the number of parameters in
         the sort order, and an empty query cache.
         """
-        keys, form = self._keys(), self._expressions.form and cache_key(self._expressions.order)
+        keys = self._keys()
+        form = self._expressions.form and cache_key(self._expressions.order)
         for key in keys[: len(self._expressions.order)] if self._is_paged else ():
             _check_continuable(key.element)
         self._expressions.conditions(self._selected if self.model.mapper.polymorphic_on is None else self._entities())
@@ -326,7 +330,8 @@ class Listing(Generic[M]):
         return len(keys), description, len(form.bindparams) if form else 0, {}
 
     def _page(self, place: KeysetPosition | None) -> Any:
-        keys, conditions = self._keys(), self._expressions.conditions(self._selected)
+        keys = self._keys()
+        conditions = self._expressions.conditions(self._selected)
         parts = [
             self._part(
                 self._selected.add_columns(*_position_columns(keys)).where(*within),

@@ -40,7 +40,9 @@ class Model(Generic[M]):
     """Metadata and fast-path statements for a mapped class. The fast path supports only single-table classes."""
 
     def __init__(self, model: type[M], mapper: Mapper[Any]) -> None:
-        self.model, self.name, self.mapper = model, model.__name__, mapper
+        self.model = model
+        self.name = model.__name__
+        self.mapper = mapper
         mapper.registry.configure(cascade=True)
         REGISTRIES.add(mapper.registry)
         protect_equal_children(mapper)
@@ -362,7 +364,9 @@ class Model(Generic[M]):
 
 def _footprint(tables: frozenset[str], *, writes: bool) -> Statement:
     statement = Statement("")
-    statement.tables, statement.writes, statement.is_callers = tables, writes, True
+    statement.tables = tables
+    statement.writes = writes
+    statement.is_callers = True
     return statement
 
 

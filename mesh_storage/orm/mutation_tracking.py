@@ -42,7 +42,8 @@ def changed(entity: object, names: Sequence[str]) -> list[str]:
 
     If the object has no recorded fingerprints, as with a copy, every attribute that is not None counts as mutated.
     """
-    values, known = vars(entity), _STORED.get(id(entity))
+    values = vars(entity)
+    known = _STORED.get(id(entity))
     stored: Mapping[str, bytes] = known[1] if known else {}
     return [name for name in names if values.get(name) is not None and differs(values[name], stored.get(name))]
 

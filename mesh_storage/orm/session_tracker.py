@@ -47,7 +47,8 @@ class SessionTracker:
 
     def note(self, entity: object) -> None:
         """Record an object's current JSON values, which must match the stored values."""
-        values, state = vars(entity), instance_state(entity)
+        values = vars(entity)
+        state = instance_state(entity)
         self._mappers.add(state.mapper)
         documents = {name: values[name] for name in _json_attributes(state.mapper) if values.get(name) is not None}
         if documents:
@@ -109,7 +110,8 @@ class SessionTracker:
         identities = _identities(parameters)
         if identities is not None:
             return self._with_identities(statement, identities)
-        classes, may_write = self._identity_classes(statement), statement.may_write
+        classes = self._identity_classes(statement)
+        may_write = statement.may_write
         stored = self._session.identity_map.keys()
         keys = (key[1] for key in stored if key[0] in classes and (not may_write or may_write(parameters, key[1])))
         return self._with_identities(statement, list(keys))

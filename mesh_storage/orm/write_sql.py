@@ -52,7 +52,8 @@ class Writing:
     """Builds the statements that write a model's rows and return the written columns."""
 
     def __init__(self, model: Model[Any], columns: Columns) -> None:
-        self._model, self._set_by = model, columns
+        self._model = model
+        self._set_by = columns
         self._numbers = {name: internal("value", number) for number, name in enumerate(model.columns)}
         # Use a lightweight `sa.table()`. With the mapped `Table`, SQLAlchemy would also write defaults for columns that
         # subclasses added.
@@ -109,7 +110,9 @@ class Writing:
         If `expected` is given, the row must also have that version. If there are no values to write, the statement only
         selects the row.
         """
-        model, names, version = self._model, self._in_order(values), None if expected is None else self._set_by.version
+        model = self._model
+        names = self._in_order(values)
+        version = None if expected is None else self._set_by.version
 
         def make() -> Query:
             condition = self._as_own(model.selected.where(model.has_key).whereclause)
@@ -131,7 +134,8 @@ class Writing:
         self, criteria: Sequence[Any], values: Sent, expressions: Mapping[str, Any], *, returns_keys: bool
     ) -> Bound:
         """Return an UPDATE that sets the matching rows' attributes to the given values and SQL expressions."""
-        model, names = self._model, self._in_order(values)
+        model = self._model
+        names = self._in_order(values)
         given = Expressions(criteria, list(expressions.values()), order_field="values")
 
         def make() -> Query:
@@ -181,7 +185,8 @@ class Writing:
         The statement locks the rows in primary key order. Each updated row is returned with the number of its input
         row.
         """
-        (known, names), model = self._split(rows[0], by), self._model
+        (known, names) = self._split(rows[0], by)
+        model = self._model
 
         def make() -> Query:
             stored, values = self._matching(by, known, names)

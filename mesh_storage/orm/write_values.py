@@ -77,7 +77,8 @@ class Objects(Generic[M]):
     """Prepares a model's objects for writing. `held` is an object's `__dict__`, or a list of such dicts."""
 
     def __init__(self, model: Model[M]) -> None:
-        self._model, self.columns = model, Columns(model)
+        self._model = model
+        self.columns = Columns(model)
         self.sql = Writing(model, self.columns)
         self._send = {name: each.send for name, each in model.values.items()}
         self._nulls = {name for name, each in model.columns.items() if each.nullable} - self.columns.json_nulls
@@ -154,7 +155,8 @@ class Objects(Generic[M]):
         nones = columns.json_nulls | self.explicit_nulls if as_held else columns.json_nulls
         # Required attributes start as None, so that validation reports any that are missing. Attributes with a
         # `TypeDecorator` and no default also start as None, because the decorator may convert None to a value.
-        initial, writable = dict.fromkeys(columns.required) | self._decorated_nulls, columns.writable
+        initial = dict.fromkeys(columns.required) | self._decorated_nulls
+        writable = columns.writable
 
         def send(each: dict[str, Any]) -> Sent:
             values = initial | {
@@ -193,11 +195,13 @@ class Objects(Generic[M]):
 
     def replaced_values(self, held: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values that `put` writes to an existing row."""
-        state, columns = held.get(_STATE), self.columns
+        state = held.get(_STATE)
+        columns = self.columns
         # An attribute that is set automatically on every write is included only if the caller has assigned it.
         chosen = (columns.writable - columns.ours - columns.kept) & ({*state.committed_state} if state else set[str]())
         names = [name for name in self._model.columns if name in held and (name in self._replaced or name in chosen)]
-        values, nones = self._as_stored(held, names), self._nulls | columns.json_nulls
+        values = self._as_stored(held, names)
+        nones = self._nulls | columns.json_nulls
         return {name: value for name, value in values.items() if value is not None or name in nones}
 
     def identified(self, held: list[dict[str, Any]], keys: Names, *, nulls_count: bool) -> list[Sent]:
@@ -239,7 +243,10 @@ class Objects(Generic[M]):
         Application columns are written only if they have changed, so that concurrent changes to other columns are
         preserved.
         """
-        model, columns, state, held = self._model, self.columns, self._state(entity), vars(entity)
+        model = self._model
+        columns = self.columns
+        state = self._state(entity)
+        held = vars(entity)
         changed = {
             name for name in state.committed_state.keys() - columns.ours if state.attrs[name].history.has_changes()
         }
@@ -263,7 +270,8 @@ class Objects(Generic[M]):
 
     def key_and_version(self, entity: M) -> tuple[list[Any], object]:
         """Return an object's primary key and the version at which it was read, or None if the version is unknown."""
-        state, version = self._state(entity), self.columns.version
+        state = self._state(entity)
+        version = self.columns.version
         unloadable: Collection[str] = self._model.columns.keys() - state.dict.keys() if state.detached else ()
         key = [
             state.identity[number] if name in unloadable and state.identity else getattr(entity, name)
@@ -293,7 +301,8 @@ class Objects(Generic[M]):
         Raises:
             InvalidInputError: `values` is empty, or has a key that is not an attribute that `update_many` can set.
         """
-        model, columns = self._model, self.columns
+        model = self._model
+        columns = self.columns
         if not isinstance(values, Mapping) or not values:
             raise InvalidInputError("values must map at least one attribute or name to its new value", field="values")
         named = {self._name(attribute): value for attribute, value in values.items()}
@@ -320,9 +329,12 @@ class Objects(Generic[M]):
 
         A rollback restores the object's previous values.
         """
-        held, model, columns = vars(entity), self._model, self.columns
+        held = vars(entity)
+        model = self._model
+        columns = self.columns
         from_row = columns.overwritten if is_added else columns.overwritten | columns.kept
-        gained, before = dict(zip(model.columns, row, strict=True)), dict[str, Any]()
+        gained = dict(zip(model.columns, row, strict=True))
+        before = dict[str, Any]()
         if originals:
             gained |= originals.get(id(held), {})
         missing = set(columns.generated if is_added else gained)
@@ -365,7 +377,8 @@ class Objects(Generic[M]):
 
     def sent(self, values: Mapping[str, Any]) -> Sent:
         """Validate values and return them encoded for sending."""
-        send, nulls = self._send, self._sent_as_null
+        send = self._send
+        nulls = self._sent_as_null
         sent = {name: None if value is None and name in nulls else send[name](value) for name, value in values.items()}
         if "source_node_id" in sent and sent["source_node_id"] == sent.get("target_node_id") and self.columns.ours:
             field = f"{self._model.name}.target_node_id"
@@ -387,7 +400,8 @@ class Objects(Generic[M]):
         return state is not None and state.has_identity and state.committed_state.get(name) is None
 
     def _or_default(self, held: Mapping[str, Any], name: str) -> Any:
-        value, default = held.get(name), self.columns.defaults.in_python.get(name)
+        value = held.get(name)
+        default = self.columns.defaults.in_python.get(name)
         return default(None) if value is None and default is not None else value
 
     def _each(self, send: Callable[[dict[str, Any]], T], held: list[dict[str, Any]]) -> list[T]:

@@ -27,11 +27,13 @@ _BAD_PLAN_LIFE = 1 / 60
 A plan that was chosen for a small table stays in use until the server analyzes the table, which may take a minute. With
 such an outdated plan, claiming deliveries from a queue that had grown took 50 times as long.
 """
-_SLOWER, _MARGIN_S = 3, 0.001
+_SLOWER = 3
+_MARGIN_S = 0.001
 """An execution counts as slow if its duration exceeds `3 * fastest + 1 ms`, where `fastest` is the best time so far."""
 MAX_PREPARED = 500
 """Maximum number of prepared statements per connection, regardless of how many distinct criteria callers use."""
-_ERROR, _END = ExecStatus.FATAL_ERROR.value, ExecStatus.PIPELINE_SYNC.value
+_ERROR = ExecStatus.FATAL_ERROR.value
+_END = ExecStatus.PIPELINE_SYNC.value
 
 
 class Prepared:
@@ -47,7 +49,8 @@ class Prepared:
         """The server-side names of the prepared statement, keyed by parameter types."""
         self._prepared_at = clock.now()
         self.outdated_at = self._prepared_at + PLAN_LIFE_S
-        self._fastest, self._was_slow = math.inf, False
+        self._fastest = math.inf
+        self._was_slow = False
         self.has_loaders = False
         self._context = context
 

@@ -74,7 +74,9 @@ class Statement:
         By default, the planner does not see the length of array parameters, so the server can reuse one plan. Set
         `planned_by_length` if the plan should depend on the array lengths.
         """
-        self._text, self._types, self._planned_by_length = sql, types, planned_by_length
+        self._text = sql
+        self._types = types
+        self._planned_by_length = planned_by_length
 
     @cached_property
     def sql(self) -> bytes:
@@ -133,7 +135,8 @@ class Statement:
         return changed
 
     def _placeholder(self, parameter: re.Match[str]) -> str:
-        name, kind = parameter[1], self._types.get(parameter[1])
+        name = parameter[1]
+        kind = self._types.get(parameter[1])
         if kind is None:
             return f"%({name})s"
         if kind.endswith("[]"):

@@ -13,7 +13,8 @@ from mesh_storage.postgres.types import jsonb
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import values_of, written
 
-CHECK_TERM, CHECK_INDEX = validation.integer_check("LogEntry.term", 0), validation.integer_check("LogEntry.index", 1)
+CHECK_TERM = validation.integer_check("LogEntry.term", 0)
+CHECK_INDEX = validation.integer_check("LogEntry.index", 1)
 
 
 class NewEntries(NamedTuple):

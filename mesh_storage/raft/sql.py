@@ -99,7 +99,8 @@ class Log:
 
     def __init__(self, table: str, *, shared: bool) -> None:
         """Build the statements for `table`. If `shared` is True, the table stores the logs of several groups."""
-        self._table, self._shared = table, shared
+        self._table = table
+        self._shared = shared
         self._mine = "log.group_name = :group AND " if shared else ""
         self._column, self._name = ("group_name, ", ":group, ") if shared else ("", "")
         self._entries = entries = f"FROM {table} AS log WHERE {self._mine}log.index"

@@ -75,7 +75,8 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
             continue
         # Parse one line at a time, so that an unclosed quote cannot swallow the following lines.
         parsed = next(parse_stream(io.StringIO(line)))
-        name, value = parsed.key, parsed.value
+        name = parsed.key
+        value = parsed.value
         if name is None or not _NAME.fullmatch(name):
             raise _UnreadableError(f"line {number} is not NAME=VALUE; a comment begins with #")
         if not name.upper().startswith(prefix):

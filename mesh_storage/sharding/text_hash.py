@@ -20,11 +20,15 @@ def hash_text(text: str) -> int:
     end = len(data) - len(data) % _BLOCK.size
     a = b = c = _SEED + len(data)
     for x, y, z in _BLOCK.iter_unpack(data[:end]):
-        a, b, c = a + x, b + y, c + z
+        a = a + x
+        b = b + y
+        c = c + z
         for bits in (4, 6, 8, 16, 19, 4):
             a, b, c = b, c + b, (a - c) ^ _rotate(c, bits)
     x, y, z = _BLOCK.unpack(data[end:].ljust(_BLOCK.size, b"\0"))
-    a, b, c = a + x, b + y, c + (z << 8)
+    a = a + x
+    b = b + y
+    c = c + (z << 8)
     for bits in (14, 11, 25, 16, 4, 14, 24):
         a, b, c = b, (c ^ b) - _rotate(b, bits), a
     return int(b + 2**31) % 2**32 - 2**31

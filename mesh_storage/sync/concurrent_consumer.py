@@ -20,7 +20,8 @@ from mesh_storage.sync.consumer import Consumer
 from mesh_storage.sync.unit_of_work_context import LazyUnitOfWorkContext
 from mesh_storage.tables.pagination import MAX_ROWS
 
-_BUSY_THRESHOLD, _CLAIM_DELAY_S = 20, 0.01
+_BUSY_THRESHOLD = 20
+_CLAIM_DELAY_S = 0.01
 """With 20 or more calls in flight, the worker waits 10 ms before it claims again.
 
 More handlers finish during that delay, and claiming several deliveries costs little more than claiming one.
@@ -38,7 +39,8 @@ class ConcurrentConsumer(Consumer):
     _handler_context = LazyUnitOfWorkContext
 
     def _consume(self) -> None:
-        self._has_room, self._suspects = threading.Event(), deque[HandlerCall]()
+        self._has_room = threading.Event()
+        self._suspects = deque[HandlerCall]()
         self._suspect: HandlerCall | None = None
         self._in_flight = set[HandlerCall]()
         self._running: list[Any] = []
@@ -58,7 +60,8 @@ class ConcurrentConsumer(Consumer):
             self._running.remove(ended)
             # This re-raises any `BaseException` from a handler that is not an `Exception`, which stops the worker.
             ended.result()
-        concurrency, size = self._options.concurrency, self._options.call_size
+        concurrency = self._options.concurrency
+        size = self._options.call_size
         free_slots = concurrency - len(self._in_flight) - ceil(len(self._suspects) / size)
         try:
             if free_slots > 0:

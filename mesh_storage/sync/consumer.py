@@ -116,7 +116,8 @@ class Consumer:
         if self._pool.is_distributed:
             self._wait_for_workers()
             return
-        waiter, pause = Waiter(self._pool, self._options.poll), self._options.poll
+        waiter = Waiter(self._pool, self._options.poll)
+        pause = self._options.poll
         while True:
             self._sleep(pause)
             if self._stopping:
@@ -176,7 +177,8 @@ class Consumer:
 
     def _handle_sequentially(self, calls: list[HandlerCall]) -> None:
         """Make the calls in order. A batch that fails is replaced by its parts."""
-        remaining, current = deque(calls), None
+        remaining = deque(calls)
+        current = None
         try:
             while remaining and not self._stopping:
                 current = remaining.popleft()
@@ -224,7 +226,8 @@ class Consumer:
         conflicts: Retry | None = None
         first = call.deliveries[0]
         while True:
-            context, started = self._context(_HANDLING, self._handler_context), False
+            context = self._context(_HANDLING, self._handler_context)
+            started = False
             try:
                 if not call.is_counted and not call.is_batch:
                     if not self._in_own_transaction(_CLAIMING, first.receiver, lambda queue: queue.attempt(first)):
@@ -371,7 +374,8 @@ class Consumer:
 
     def _extend(self) -> float | None:
         """Extend the leases of the claimed deliveries, and return the seconds until the next extension."""
-        leased, timeout = tuple(self._leased), min(self._extension_interval, _MAX_EXTENSION_TIMEOUT_S)
+        leased = tuple(self._leased)
+        timeout = min(self._extension_interval, _MAX_EXTENSION_TIMEOUT_S)
         if leased:
             extending = TransactionOptions(timeout=timeout, autocommit=True, overflow=True)
             extend = partial(ConsumerQueue.extend_held, lease=self._options.lease)

@@ -14,7 +14,8 @@ from mesh_storage.sync.postgres.commit_poller import PollResult
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.util import clock
 
-_BUSY_THRESHOLD, _POLLS_SKIPPED_WHEN_BUSY = 3, 15
+_BUSY_THRESHOLD = 3
+_POLLS_SKIPPED_WHEN_BUSY = 15
 """After 3 changed snapshots in a row, skip the next 15 polls, because polling saves no queries on a busy server."""
 
 
@@ -22,7 +23,8 @@ class Waiter:
     """Tells one polling loop, every `interval` seconds, whether it needs to run its query again."""
 
     def __init__(self, pool: Pool, interval: float) -> None:
-        self._pool, self._interval = pool, interval
+        self._pool = pool
+        self._interval = interval
         self._result = PollResult(-math.inf)
         self._valid_until: datetime | None = None
         self._last_snapshot: str | None = None
@@ -45,7 +47,8 @@ class Waiter:
         """Return whether the caller's last result may be stale. Keeps returning True until `mark_valid` is called."""
         until, self._valid_until = self._valid_until, None
         if until is None or self._polls_to_skip or self._pool.closed:
-            self._result, self._polls_to_skip = PollResult(clock.now()), max(0, self._polls_to_skip - 1)
+            self._result = PollResult(clock.now())
+            self._polls_to_skip = max(0, self._polls_to_skip - 1)
             return True
         self._result = result = self._pool.commit_poller.poll(self._pool.acquire, self._interval / 2)
         previous, self._last_snapshot = self._last_snapshot, result.snapshot

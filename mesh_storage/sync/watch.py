@@ -106,7 +106,8 @@ class Watch:
             changes = self._reader.visible.filter(query.changes(rows))
             if changes or not rows or len(spool) > 1:
                 yield Batch(changes, before if more else str(cursor), more)
-        self.cursor, self.seen_at = cursor, started
+        self.cursor = cursor
+        self.seen_at = started
         self.waiter.mark_valid()
 
     def _read(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:

@@ -68,14 +68,16 @@ class Loader(Generic[T]):
 
         If `names` is given, the JSON values in the rows must already be decoded, except for node labels.
         """
-        columns, names = () if names else columns_of(model), names or attribute_names(model)
+        columns = () if names else columns_of(model)
+        names = names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
         self._json = [number for number, column in enumerate(columns) if isinstance(column.type, JSONB)]
         each = f"{', '.join(values)} in rows"
         if self._json:
             received = ", ".join("_" if number in self._json else value for number, value in enumerate(values))
             each = f"({received}), {', '.join(values[number] for number in self._json)} in zip(rows, *documents)"
-        deferred, named = deferred_names(model), dict(zip(names, values, strict=True))
+        deferred = deferred_names(model)
+        named = dict(zip(names, values, strict=True))
         if not columns and LABELS in named and issubclass(model, Node):
             named[LABELS] = f"{{}} if {named[LABELS]} == {BINARY_EMPTY!r} else decode_labels({named[LABELS]})"
         listed = ", ".join(f"{name!r}: {value}" for name, value in named.items() if name not in deferred)
@@ -101,7 +103,8 @@ class Loader(Generic[T]):
         functions["identity_class"] = model.__mapper__.identity_key_from_primary_key(())[0]
         exec(code, functions)  # noqa: S102 - only attribute names are interpolated
         self._many: Callable[..., Iterator[T]] = functions["many"]
-        self.one, self.of_values = functions["one"], functions["of_values"]
+        self.one = functions["one"]
+        self.of_values = functions["of_values"]
         self.many_of_values: Callable[[Iterable[Row]], Iterator[T]] = functions["many_of_values"]
 
     def many(self, rows: Sequence[Row]) -> Iterator[T]:

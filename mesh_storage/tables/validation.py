@@ -236,7 +236,8 @@ class Check:
 
     def optional(self) -> Check:
         """Return a validator that also accepts None."""
-        one, plain = self.one, self._plain
+        one = self.one
+        plain = self._plain
 
         def plain_or_none(values: list[Any]) -> bool:
             missing = values.count(None)
@@ -258,7 +259,8 @@ def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
 
     An empty string is accepted only if `empty` is true.
     """
-    min_length, max_length = int(not empty), MAX_STATEMENT_BYTES if limit is None else limit
+    min_length = int(not empty)
+    max_length = MAX_STATEMENT_BYTES if limit is None else limit
 
     def one(value: object) -> str:
         if type(value) is str and min_length <= len(value) <= max_length and value.isascii() and "\0" not in value:

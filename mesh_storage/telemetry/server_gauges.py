@@ -218,7 +218,8 @@ class Statistics:
     def _connected(self) -> DeadlineConnection:
         if self._process != os.getpid():  # This is a forked child, and the connection belongs to the parent process.
             keep_for_parent(self._connection)
-            self._connection, self._process = None, os.getpid()
+            self._connection = None
+            self._process = os.getpid()
         deadline = clock.now() + _TIMEOUT_S
         if self._connection is None:
             with connect_before(deadline):

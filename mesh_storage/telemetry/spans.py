@@ -56,7 +56,8 @@ class Operation:
 
     def end(self, begun: float, span: CallSpan | None, error: BaseException | None) -> None:
         """Record the duration and error of a call that started at `begun` (a `time.perf_counter` value)."""
-        seconds, failure = time.perf_counter() - begun, None if error is None else of_failure(error)
+        seconds = time.perf_counter() - begun
+        failure = None if error is None else of_failure(error)
         attributes = self.attributes if failure is None else self.attributes | failure
         self._defer(self._record, seconds, attributes, None if span is None else span.end(seconds, failure))
 
@@ -98,7 +99,8 @@ class UnitOfWorkSpan:
         self._outcome = "rolled_back"
         """The outcome of the most recent commit."""
         self._source = source
-        attempt, name = 1, "unit_of_work"
+        attempt = 1
+        name = "unit_of_work"
         if retry is not None:
             attempt += retry.failures
             qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
@@ -117,7 +119,8 @@ class UnitOfWorkSpan:
 
     def operation(self, repository: str, method: str) -> Operation:
         """Return the `Operation` for a repository method. It is created once per storage and then cached."""
-        known, key = self._source.operations, (repository, method)
+        known = self._source.operations
+        key = (repository, method)
         return known.get(key) or known.setdefault(key, Operation(self._source, repository, method))
 
     def note_commit(self, error: BaseException | None) -> None:
@@ -141,7 +144,8 @@ class UnitOfWorkSpan:
         seconds = time.perf_counter() - self._started_at
         failure = {} if error is None else of_failure(error)
         outcome = {"mesh_storage.outcome": self._outcome}
-        instruments, attributes = self._source.instruments, self._source.pool_attributes | outcome | failure
+        instruments = self._source.instruments
+        attributes = self._source.pool_attributes | outcome | failure
         instruments.deferred.add(instruments.unit_duration.record, seconds, attributes, self._context)
         # Some frameworks end a unit of work in another thread or task, where the context token cannot be detached.
         if self._token is not None and trace.get_current_span() is self._span:

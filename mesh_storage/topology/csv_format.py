@@ -23,7 +23,8 @@ _COMMENT = re.compile(r"\ufeff?(sep=.?$|# |```$)", re.IGNORECASE)
 _NULL = "\\N"
 _FORMULA_STARTS = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 _INNER_FORMULA = r"""(?<=[;\t\r\n]){}(?=['" ]*[=+@-])"""
-_UNESCAPED, _ESCAPED = re.compile(_INNER_FORMULA.format("")), re.compile(_INNER_FORMULA.format("'"))
+_UNESCAPED = re.compile(_INNER_FORMULA.format(""))
+_ESCAPED = re.compile(_INNER_FORMULA.format("'"))
 """Match inside a value where a formula would start, if a spreadsheet splits the rows at semicolons or tabs."""
 
 

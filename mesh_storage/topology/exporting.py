@@ -57,7 +57,8 @@ def export_text(
         InvalidInputError: The format is unknown, or cannot represent a stored value.
     """
     kind = format_of(Path(), format)
-    has_nodes, has_routes = kind != "csv" or not routes, kind != "csv" or routes
+    has_nodes = kind != "csv" or not routes
+    has_routes = kind != "csv" or routes
     topology = storage.run(
         lambda uow: _read(uow, mesh, kind, has_routes=has_routes), read_only=True, isolation="repeatable read"
     )
@@ -138,7 +139,8 @@ def _read(uow: UnitOfWork, mesh_name: str | None, kind: Format, *, has_routes: b
     names_meshes = kind == "graphml" or max(Counter(name for name, _ in ends.values()).values(), default=0) > 1
     crossing = 0
     for route in uow.routes.stream(batch_size=_BATCH_SIZE) if has_routes else ():
-        source, target = ends.get(route.source_node_id), ends.get(route.target_node_id)
+        source = ends.get(route.source_node_id)
+        target = ends.get(route.target_node_id)
         if source is None or target is None:
             crossing += source != target
             continue

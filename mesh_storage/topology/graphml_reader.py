@@ -189,7 +189,8 @@ class _GraphParser:
             self.rows["nodes"].append(Row(f"node {quoted(node_id)}", self._collect_cells("nodes", node), node_id))
 
     def _add_edge(self, edge: _Element) -> None:
-        source, target = edge.attributes.get("source"), edge.attributes.get("target")
+        source = edge.attributes.get("source")
+        target = edge.attributes.get("target")
         default = self._open[-1].attributes.get("edgedefault") == "directed"
         is_directed = _FLAGS.get(edge.attributes.get("directed", "").lower(), default)
         if is_directed and edge.arrows is not None:  # yEd declares every graph as directed.

@@ -13,7 +13,8 @@ from mesh_storage.topology.columns import ATTRIBUTES, COLUMNS
 from mesh_storage.topology.records import ENDS, Record, Topology
 from mesh_storage.topology.tables import drain
 
-MESHES, NULLS = "mesh_storage_meshes", "null_attributes"
+MESHES = "mesh_storage_meshes"
+NULLS = "null_attributes"
 """GraphML has neither lists nor null values. These attributes hold the meshes as JSON, and the names of null values."""
 _NOT_IN_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _TYPES: dict[type, str] = {bool: "boolean", int: "long", Decimal: "double"}

@@ -84,7 +84,9 @@ class ImportPlan:
         self._unknown_ends: list[str] = []
         self._names: dict[str, str] = {}
         """The names of the nodes at the ends of routes, by id."""
-        self._uow, self._topology, self._mesh = uow, topology, mesh
+        self._uow = uow
+        self._topology = topology
+        self._mesh = mesh
         self._mesh_ids: dict[str | None, str | None] = {None: None}
         self._nodes = defaultdict[str, dict[str | None, Values]](dict)
         """The stored and the new nodes, by name and mesh id."""
@@ -104,7 +106,8 @@ class ImportPlan:
         self._plan_routes()
 
     def _plan_meshes(self) -> None:
-        topology, described = self._topology, dict[str, Record]()
+        topology = self._topology
+        described = dict[str, Record]()
         for record in topology.meshes:
             if (first := described.setdefault(record.values["name"], record)) is not record:
                 self._problem(record, "name", f"the mesh is already listed in {first.location}")
@@ -157,12 +160,16 @@ class ImportPlan:
                 self._problem(record, "labels", f"the node would have more than {MAX_LABELS} labels; remove some")
 
     def _plan_nodes(self) -> None:
-        topology, seen = self._topology, dict[str, Record]()
-        repeated, preferred, in_a_mesh = list[str](), list[str](), list[str]()
+        topology = self._topology
+        seen = dict[str, Record]()
+        repeated = list[str]()
+        preferred = list[str]()
+        in_a_mesh = list[str]()
         for record in topology.nodes:
             values = dict(record.values)
             values["name"] = self._final_name(values.get("mesh"), values["name"])
-            name, mesh = values["name"], self._mesh_of(values.pop("mesh", _ANY_MESH))
+            name = values["name"]
+            mesh = self._mesh_of(values.pop("mesh", _ANY_MESH))
             matches = self._matches(name, mesh)
             self._apply_labels(record, values, matches)
             if len(matches) > 1:
@@ -187,7 +194,8 @@ class ImportPlan:
                     repeated.append(name)
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
                 added = self._add("nodes", {"ip_address": drop_prefix_length(name), **values, "mesh_id": mesh_id})
-                self._nodes[name][mesh_id], seen[added["id"]] = added, record
+                self._nodes[name][mesh_id] = added
+                seen[added["id"]] = record
                 self._in_file[record.values["name"]].append(added)
         self._warn(
             repeated, "new nodes share a name with nodes of other meshes", "use their ids for heartbeats and messages"
@@ -224,7 +232,8 @@ class ImportPlan:
         return [by_mesh[self._mesh_ids[mesh]]] if self._mesh_ids.get(mesh, _ANY_MESH) in by_mesh else []
 
     def _end_id(self, record: Record, end: str) -> str | None:
-        name, mesh = record.values[end], self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
+        name = record.values[end]
+        mesh = self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
         name = self._final_name(record.values.get(f"{end}_mesh"), name)
         matches = (self._in_file.get(record.values[end]) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if not matches and self._create_nodes and (mesh is _ANY_MESH or mesh in self._mesh_ids):
@@ -250,7 +259,8 @@ class ImportPlan:
         wanted = defaultdict[tuple[str, ...], list[_Link]](list)
         skipped = 0
         for record in self._topology.routes:
-            source, target = self._end_id(record, "source"), self._end_id(record, "target")
+            source = self._end_id(record, "source")
+            target = self._end_id(record, "target")
             if source is None or target is None:
                 skipped += 1
             elif source == target:
@@ -309,7 +319,8 @@ class ImportPlan:
             self.preview.append(RowChange(kind, self._describe(stored), {name: stored[name] for name in new}, {**new}))
         labels = None
         if "labels" in new:
-            before, after = stored["labels"], new.pop("labels")
+            before = stored["labels"]
+            after = new.pop("labels")
             labels = {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
         changes.changed.append(Update(stored["id"], new, labels))
 

@@ -121,7 +121,8 @@ def _import(
     progress: Report | None,
     create_nodes: bool = False,
 ) -> Imported:
-    topology, problems = collector.topology, collector.problems
+    topology = collector.topology
+    problems = collector.problems
 
     def work(uow: UnitOfWork) -> ImportPlan:
         if not dry_run:  # Routes have no unique key, so two concurrent imports would both add the same routes.
@@ -174,10 +175,12 @@ def _lock_and_merge(uow: UnitOfWork, kind: Kind, updates: list[Update]) -> list[
 
 
 def _write(uow: UnitOfWork, kind: Kind, changes: Changes, progress: Report | None) -> None:
-    model, repository = _MODELS[kind], getattr(uow, kind)
+    model = _MODELS[kind]
+    repository = getattr(uow, kind)
     # Writing an object replaces None with the column's default. `update_many` then stores the NULL.
     with_default = [name for name, column in ATTRIBUTES[kind].items() if column.default is not None]
-    done, total = 0, len(changes.added) + len(changes.changed)
+    done = 0
+    total = len(changes.added) + len(changes.changed)
     # Changing the stored rows last keeps their locks short, and the order of ids avoids deadlocks.
     for is_new, rows in ((True, changes.added), (False, sorted(changes.changed, key=lambda update: update.id))):
         for part in chunks(rows):

@@ -12,17 +12,21 @@ class Backoff:
     """Retry delays that start at `first` seconds and double up to `longest`, with jitter."""
 
     def __init__(self, first: float, longest: float) -> None:
-        self._first, self._longest = first, longest
-        self.failures, self.length = 0, first
+        self._first = first
+        self._longest = longest
+        self.failures = 0
+        self.length = first
 
     def next_pause(self, at_least: float = 0.0) -> float:
         """Count a failure, and return the seconds to wait before the next attempt."""
         length = min(self._longest, max(self.length, at_least))
-        self.failures, self.length = self.failures + 1, min(self._longest, 2 * length)
+        self.failures = self.failures + 1
+        self.length = min(self._longest, 2 * length)
         return with_jitter(length)
 
     def reset(self) -> None:
-        self.failures, self.length = 0, self._first
+        self.failures = 0
+        self.length = self._first
 
 
 def with_jitter(seconds: float) -> float:

@@ -38,7 +38,8 @@ class _Printable(logging.Filter):
         """Replace the message only if it needs escaping, because log tools group records by message template."""
         message = record.getMessage()
         if printable(message) != message:
-            record.msg, record.args = printable(message), ()
+            record.msg = printable(message)
+            record.args = ()
         return True
 
 

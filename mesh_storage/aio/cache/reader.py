@@ -191,7 +191,8 @@ class AsyncReader:
     async def _fetch_changes(self, transaction: AsyncTransaction) -> SnapshotPosition:
         """Query which keys have changed, and return an identifier of the transaction's database snapshot."""
         history, snapshot = self._changes.since
-        commit, polled_at = self._pool.last_commit, now()
+        commit = self._pool.last_commit
+        polled_at = now()
         rows = await transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
         changes = read_changes(rows, history)
         self._secured = changes.secured

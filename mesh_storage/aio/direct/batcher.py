@@ -51,7 +51,8 @@ class AsyncBatcher:
 
     def after_fork(self) -> None:
         """Start without queued calls. The calls that a forked child inherits are sent by the parent."""
-        self._lock, self._keys = threading.Lock(), AsyncKeyOrder()
+        self._lock = threading.Lock()
+        self._keys = AsyncKeyOrder()
         self._alarms = AsyncAlarms()
         self._queues: dict[Hashable, AsyncBatchQueue] = {}
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
@@ -222,7 +223,8 @@ class AsyncBatcher:
 
     async def _wait_for_row(self, call: AsyncCall, separately: Separately) -> Any:
         """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
-        waiters, end = self._lock_waiters, min(now() + self._lock_timeout, call.deadline or math.inf)
+        waiters = self._lock_waiters
+        end = min(now() + self._lock_timeout, call.deadline or math.inf)
         while not waiters.try_acquire() and not await waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
             if call.deadline is not None and now() >= call.deadline:
                 raise StorageTimeoutError("the call exceeded its timeout while it waited for a locked row")

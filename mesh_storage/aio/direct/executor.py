@@ -54,7 +54,8 @@ class AsyncCallExecutor:
         Raises:
             InvalidInputError: An option is invalid.
         """
-        self.shared, self.options = shared, options
+        self.shared = shared
+        self.options = options
         self.batcher = shared.batcher if options.lease is None and not options.replica else None
         """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
@@ -79,7 +80,8 @@ class AsyncCallExecutor:
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
         """
         in_flight = self.shared.in_flight
-        caller, failure = in_flight.new_caller(), None
+        caller = in_flight.new_caller()
+        failure = None
         call: Any = work
         batcher = self.batcher
         batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
@@ -137,9 +139,11 @@ class AsyncCallExecutor:
     ) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
-        unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
+        unit = self.shared.pool.observer.begin(retry)
+        started = time.perf_counter()
         operation = unit.operation(call.repository.name, call.method)
-        span, failure = unit.start(operation, (), {}), None
+        span = unit.start(operation, (), {})
+        failure = None
         try:
             return await batcher.attempt(call, options, self._separately)
         except BaseException as error:
@@ -201,7 +205,8 @@ class AsyncCallExecutor:
         return AsyncUnitOfWork(AsyncLazyTransaction(self.shared.pool, self._by_mode[CallMode.READ]), None)
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> AsyncUnitOfWorkContext:
-        options, transaction_options = self.options, self._by_mode[mode]
+        options = self.options
+        transaction_options = self._by_mode[mode]
         if retry is not None:
             transaction_options = transaction_options._replace(timeout=retry.timeout())
         if not transaction_options.read_only:

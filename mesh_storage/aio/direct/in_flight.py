@@ -26,7 +26,8 @@ class AsyncInFlight:
     def after_fork(self) -> None:
         """Forget the calls of the parent process."""
         self.callers: set[object] = set()
-        self.add, self.remove = self.callers.add, self.callers.discard
+        self.add = self.callers.add
+        self.remove = self.callers.discard
 
     def new_caller(self) -> object:
         """Return the value to pass to `add` and `remove`, which is None if this thread is already in a call.
@@ -49,6 +50,7 @@ class AsyncInFlight:
 
     async def close(self) -> None:
         """Reject new calls, and wait for the running calls."""
-        self.is_closing, end = True, clock.now() + _MAX_WAIT_S
+        self.is_closing = True
+        end = clock.now() + _MAX_WAIT_S
         while self.callers and self.new_caller() is not None and clock.now() < end:  # noqa: ASYNC110
             await asyncio.sleep(_CHECK_INTERVAL_S)

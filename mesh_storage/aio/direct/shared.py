@@ -16,7 +16,8 @@ class AsyncSharedState:
     """The connections, batches and long polls of all direct calls on one storage."""
 
     def __init__(self, pool: AsyncPool, replicas: AsyncReplicas, settings: Settings) -> None:
-        self.pool, self.replicas = pool, replicas
+        self.pool = pool
+        self.replicas = replicas
         self.in_flight = AsyncInFlight()
         self.batcher = AsyncBatcher(pool, self.in_flight, settings) if settings.auto_batch else None
         self.poller = AsyncDeliveryPoller(pool, self.in_flight)

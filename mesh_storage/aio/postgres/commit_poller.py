@@ -44,7 +44,8 @@ class AsyncCommitPoller:
     """Polls the server on behalf of all waiters of one pool, and caches the latest result."""
 
     def __init__(self) -> None:
-        self._latest, self._lock = PollResult(-math.inf), AsyncFairSemaphore(1)
+        self._latest = PollResult(-math.inf)
+        self._lock = AsyncFairSemaphore(1)
 
     async def poll(
         self, acquire: Callable[[TransactionOptions], Awaitable[AsyncTransaction]], max_age: float

@@ -39,7 +39,9 @@ from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 
-_BAD, _ROWS, _DONE = ConnStatus.BAD.value, ExecStatus.TUPLES_OK.value, ExecStatus.COMMAND_OK.value
+_BAD = ConnStatus.BAD.value
+_ROWS = ExecStatus.TUPLES_OK.value
+_DONE = ExecStatus.COMMAND_OK.value
 _MAX_LIFETIME_S = 1800
 """Connections are replaced at this age, so that a failover or an address change is eventually noticed."""
 _NAME = f"mesh_storage_{token_hex(4)}".encode()
@@ -179,7 +181,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         # them, or a connection pooler may have switched to a different server session.
         if self.is_shared or self._is_pooled or self.events.has_set_state or is_announced:
             self._follow_conventions()
-        prepared, started = self._statements.get(statement), now()
+        prepared = self._statements.get(statement)
+        started = now()
         if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
             prepared = self._new_prepared(statement)
         transformer = prepared.transformer
@@ -347,9 +350,12 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         self, prepared: Prepared, values: Sequence[Buffer | None], before: Sequence[bytes]
     ) -> PGresult:
         """Pipeline the statement with the commands that must precede it, and return its result or the first error."""
-        pgconn, types, formats = self.pgconn, prepared.transformer.types, prepared.transformer.formats
+        pgconn = self.pgconn
+        types = prepared.transformer.types
+        formats = prepared.transformer.formats
         name = prepared.names.get(types)
-        is_new, is_last = name is None, None
+        is_new = name is None
+        is_last = None
         pgconn.enter_pipeline_mode()
         try:
             if is_new:

@@ -54,7 +54,8 @@ class AsyncLazyTransaction(AsyncTransaction):
             if self.closed:  # The handler returned while another task or thread was still acquiring the connection.
                 await self.pool.release(lent)
                 raise self._unusable_error()
-            needs_begin, failure = self.needs_begin, self.failure
+            needs_begin = self.needs_begin
+            failure = self.failure
             self.exchange(lent)
             self.needs_begin = needs_begin or self._emits_events or self.pool.pooler is not None
             self.failure = failure

@@ -32,7 +32,8 @@ class AsyncFairSemaphore:
 
     async def acquire(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
-        turn, queued = AsyncTurn(), False
+        turn = AsyncTurn()
+        queued = False
         try:
             self._waiting.append(turn)
             queued = True

@@ -67,7 +67,8 @@ class AsyncSocketWaiter:
         self._due = math.inf if timeout is None else now + timeout
         if self._timer is None or self._due < self._timer_at:
             self._set_timer(loop)
-        self._generator, self._waiter = gen, loop.create_future()
+        self._generator = gen
+        self._waiter = loop.create_future()
         try:
             self._follow(state)
             result = await self._waiter
@@ -81,7 +82,8 @@ class AsyncSocketWaiter:
         """Unregister the socket from the event loop. The next wait registers it again."""
         if self._timer is not None:
             self._timer.cancel()
-            self._timer, self._timer_at = None, math.inf
+            self._timer = None
+            self._timer_at = math.inf
         if self._loop is not None:
             self._follow(WAIT_R)
             if not self._loop.is_closed():
@@ -132,7 +134,8 @@ class AsyncSocketWaiter:
         self._timer = loop.call_later(self._timer_at - now, self._on_timer, loop)
 
     def _on_timer(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
         if self._waiter is None:
             return
         if clock.now() >= self._due:

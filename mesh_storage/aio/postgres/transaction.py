@@ -122,11 +122,13 @@ class AsyncTransaction:
         self._changes_versions = False
         self._busy = threading.Lock()
         self._is_abandoned = False
-        connection.deadline, connection.unreplicated = deadline, False
+        connection.deadline = deadline
+        connection.unreplicated = False
 
     async def check_out(self, listeners: Listeners, until: float | None) -> None:
         """Prepare the transaction for listeners, and emit the checkout events in the caller's thread or task."""
-        connection, events = self.connection, self.connection.events
+        connection = self.connection
+        events = self.connection.events
         if listeners.on_checkout or events.needs_checkout:
             deadline = connection.deadline
             try:
@@ -180,7 +182,8 @@ class AsyncTransaction:
 
     async def _autocommit(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
         """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
-        connection, before = self.connection, self.autocommitted
+        connection = self.connection
+        before = self.autocommitted
         is_overdue = connection.deadline is not None and connection.is_overdue  # If so, `perform` sends nothing.
         connection.is_withheld = False
         try:
@@ -270,7 +273,8 @@ class AsyncTransaction:
 
     async def beginning(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
-        connection, pooler = self.connection, self.pool.pooler
+        connection = self.connection
+        pooler = self.pool.pooler
         if self._emits_events:
             await self._begin_with_events()
         if connection.pgconn.transaction_status != IDLE:
@@ -284,7 +288,8 @@ class AsyncTransaction:
         return ()
 
     async def _begin_with_events(self) -> None:
-        connection, pooler = self.connection, self.pool.pooler
+        connection = self.connection
+        pooler = self.pool.pooler
         if self._repeats_checkout and connection.pgconn.transaction_status == IDLE:
             await call_sqlalchemy(connection.events.check_out_again, await self._begin_sql())
         if connection.pgconn.transaction_status == IDLE:
@@ -327,7 +332,8 @@ class AsyncTransaction:
         if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
             # Citus may have rejected the statement, if the tables were distributed after this connection last checked.
             # Clear the cached flag and allow a retry, which checks again whether the tables are distributed.
-            connection.is_distributed, failure.retryable = None, True
+            connection.is_distributed = None
+            failure.retryable = True
         self.failure = failure
         # Log a lost connection only once, although this method may be called several times for the same error.
         if is_lost and not self.is_lost:
@@ -471,7 +477,8 @@ class AsyncTransaction:
         """
         if self.session is not None or self.savepoints or self.closed or self.process.is_inherited:
             await self.prepare_commit()
-        connection, options = self.connection, self.options
+        connection = self.connection
+        options = self.options
         status = connection.pgconn.transaction_status
         if self.failure or status == ABORTED:
             await self._reject_commit()
@@ -513,7 +520,8 @@ class AsyncTransaction:
             await self.perform(self.begin)
 
     async def _commit(self) -> None:
-        connection, fence = self.connection, self.options.fence
+        connection = self.connection
+        fence = self.options.fence
         sql = COMMIT[self.options.durability]
         if connection.is_shared:
             sql = NOTICES + b"; " + sql
@@ -620,7 +628,8 @@ class AsyncTransaction:
     async def close(self) -> bool:
         """Roll back uncommitted work, reset the session state, and return whether the connection can be reused."""
         await join_owned(self)  # A savepoint rollback may still be running if its task was cancelled twice.
-        connection, session = self.connection, self.session
+        connection = self.connection
+        session = self.session
         # Another thread or task may still be using the connection, which is a caller error.
         is_exclusive = not self._busy.locked()
         with connection.grace():

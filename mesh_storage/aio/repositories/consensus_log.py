@@ -310,7 +310,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         state = await self._state()
         if end >= state.last_index or start > state.snapshot_index + 1:
             state = await self._lock()
-        first, last = state.snapshot_index + 1, state.last_index
+        first = state.snapshot_index + 1
+        last = state.last_index
         if state.is_empty or end < first or start > last:
             return 0
         if start > first and end < last:
@@ -410,7 +411,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
     async def _append_slowly(self, new: NewEntries) -> None:
         """Handle the slow cases of an append: a new group, an overlap with existing entries, or a conflict."""
         state = await self._lock()
-        first, last = state.snapshot_index + 1, state.last_index
+        first = state.snapshot_index + 1
+        last = state.last_index
         if last and new.first_index > last + 1:
             raise ConflictError(f"index {new.first_index} leaves a gap: the last index is {last}")
         if last and new.first_index < first:

@@ -123,12 +123,15 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         """
         if not await self._is_single_server():
             return True, None
-        marks, queue = self._get_marks(), queue_of(receivers)
-        floor, started = marks.of(queue), clock.now()
+        marks = self._get_marks()
+        queue = queue_of(receivers)
+        floor = marks.of(queue)
+        started = clock.now()
         ((now, due_at),) = await self._transaction.fetch_all(
             claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor}
         )
-        is_due, seconds = due_at is not None and due_at <= now, clock.now() - started
+        is_due = due_at is not None and due_at <= now
+        seconds = clock.now() - started
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
             marks.note(queue, now, floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME

@@ -116,7 +116,8 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         checked_result = None if result is None else validation.content("result", result)
-        groups, has_changed = await self._group_for_statement(deliveries, receiver), False
+        groups = await self._group_for_statement(deliveries, receiver)
+        has_changed = False
         if checked_result is not None:
             self._transaction.require_transaction()
         for group in groups:
@@ -335,16 +336,20 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         deliveries turn up, or another transaction blocks their removal, `_sweep` removes them in bulk once. After that
         bulk removal, the claim skips any expired or orphaned deliveries that remain.
         """
-        queue, several = queue_of(receivers), len(receivers) > 1
+        queue = queue_of(receivers)
+        several = len(receivers) > 1
         statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
         parameters["receiver"] = receivers if several else receivers[0]
-        marks, remaining = self._get_marks(), limit
+        marks = self._get_marks()
+        remaining = limit
         has_discarded = has_buried = has_swept = False
         # A lease may expire while this loop runs, and the loop may then claim the same delivery again. The dict keeps
         # only one claim per delivery.
         claimed: dict[tuple[str, str], Claimed] = {}
         while remaining:
-            floor, started, requested = marks.of(queue), clock.now(), remaining
+            floor = marks.of(queue)
+            started = clock.now()
+            requested = remaining
             locked = await self._scan(statement, {**parameters, "limit": remaining, "floor": floor})
             seconds = clock.now() - started
             if locked:
@@ -366,7 +371,8 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                     if await self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
                         break  # Limit the duration of this call by leaving the remaining cleanup to the next claim.
                     several, parameters["receiver"] = await self._receiver_parameter(receivers)
-                    statement, has_swept = claim_sql.CLAIM_DELIVERABLE[several], True
+                    statement = claim_sql.CLAIM_DELIVERABLE[several]
+                    has_swept = True
                 has_discarded = True
             elif len(locked) < requested and (floor == BEGINNING or not marks.restart_scan(queue)):
                 break

@@ -23,7 +23,8 @@ def _select_routes(model: Model[Any], direction: RouteDirection, *, has_target: 
 
     The two directions are combined with UNION ALL rather than OR, so that each direction uses its own index.
     """
-    a, b = sa.bindparam("a", type_=sa.Text), sa.bindparam("b", type_=sa.Text)
+    a = sa.bindparam("a", type_=sa.Text)
+    b = sa.bindparam("b", type_=sa.Text)
     both = sa.union_all(*map(model.selected.where, build_conditions(direction, a, b if has_target else None)))
     return model.query(both.order_by(both.selected_columns.route_id))
 

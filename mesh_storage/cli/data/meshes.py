@@ -33,7 +33,8 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 
 def _save(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     """Add or change a mesh."""
-    values, key = new_values("meshes", options), None
+    values = new_values("meshes", options)
+    key = None
     if options.join_key_stdin:
         key = ""  # `set_join_key` rejects an empty key.
         with suppress(EOFError):

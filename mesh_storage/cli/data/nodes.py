@@ -84,7 +84,8 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         receivers = [node.id] if is_shared else [node.name, node.id]
         backlogs: list[Item] = [{"receiver": each} | asdict(uow.messages.backlog(each)) for each in receivers]
     item = _item(node, None if node.mesh is None else node.mesh.name, state)
-    value, links = None if state is None else state.state, [*routes.items(storage, routes.touching(node))]
+    value = None if state is None else state.state
+    links = [*routes.items(storage, routes.touching(node))]
     total = {name: sum(each[name] for each in backlogs) for name in queue.COUNTS}
     shown = [backlogs[0], *(each for each in backlogs[1:] if any(map(each.get, queue.COUNTS)))]
     fields = item | {"state": value, "routes": links, "backlog": total}

@@ -81,10 +81,12 @@ def _add(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 def _chosen(uow: UnitOfWork, options: argparse.Namespace) -> Route:
     """Return the route that the options name by its id or by its nodes."""
     if options.target is None:
-        routes, described = uow.routes.list(Route.id == options.source), f"with the id {options.source!r}"
+        routes = uow.routes.list(Route.id == options.source)
+        described = f"with the id {options.source!r}"
     else:
         source, target = (node_named(uow, name, options.mesh) for name in (options.source, options.target))
-        routes, described = uow.routes.between(source.id, target.id), f"from {source.name!r} to {target.name!r}"
+        routes = uow.routes.between(source.id, target.id)
+        described = f"from {source.name!r} to {target.name!r}"
     if not routes:
         raise NotFoundError(
             "Route", options.source, message=f"there is no route {described}; see `mesh-storage routes list`"

@@ -168,7 +168,8 @@ BACKLOG_OF_ALL = _backlog("true")
 
 
 def read_open(row: Row) -> Delivery:
-    state, is_due = row[DELIVERY.index("state")], row[-1]
+    state = row[DELIVERY.index("state")]
+    is_due = row[-1]
     if state == "queued":
         state = "due" if is_due else "delayed"
     elif state == "leased" and is_due:

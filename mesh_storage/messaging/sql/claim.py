@@ -26,8 +26,10 @@ MESSAGES = TableStatements(Message)
 # In a distributed database, thousands of messages may have the same id. LIMIT 1 returns an arbitrary one of them.
 MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
-_MESSAGE_ID, _STATE = DELIVERY.index("message_id"), DELIVERY.index("state")
-_BEGIN, _END = len(DELIVERY), len(DELIVERY) + len(MESSAGES.names)
+_MESSAGE_ID = DELIVERY.index("message_id")
+_STATE = DELIVERY.index("state")
+_BEGIN = len(DELIVERY)
+_END = len(DELIVERY) + len(MESSAGES.names)
 """The start and end offsets of the message columns in a delivery row."""
 DELIVERY_COLUMNS = ", ".join(f"d.{name}" for name in DELIVERY)
 _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(

@@ -41,7 +41,8 @@ def _queue(
     `values` contains the SQL expressions for the message id, the receiver, and any extra columns named in `more`.
     """
     if expires:
-        more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
+        more = f"{more} expires_at,"
+        values = f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
     return f"""
         INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
         SELECT {values}, {due} FROM {source} {reuse_orphan(expires=expires)}
@@ -158,7 +159,8 @@ def _send_each(*, keyed: bool) -> Statement:
             ON input.id = stored.id
         )
     """
-    due, new = f"{CLOCK_TIMESTAMP} + coalesce(delay, '0')", "sent WHERE id IS NOT NULL"
+    due = f"{CLOCK_TIMESTAMP} + coalesce(delay, '0')"
+    new = "sent WHERE id IS NOT NULL"
     if not keyed:
         queued = _queue("id, to_node", f"{new} ORDER BY position", expires=True, due=due, lifetime="expires")
         return statement(f"WITH {ctes}, queued AS ({queued}) SELECT id, timestamp, created_at FROM stored")

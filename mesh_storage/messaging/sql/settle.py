@@ -19,7 +19,8 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 ByReceivers: TypeAlias = dict[bool, Statement]
 """The two variants of a statement, keyed by whether the statement handles several receivers."""
 
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 1, 300
+_MIN_BACKOFF_S = 1
+_MAX_BACKOFF_S = 300
 """The initial and the maximum retry backoff, in seconds."""
 IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
 # A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
@@ -57,7 +58,8 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
     """
 
     def form(*, several: bool) -> Statement:
-        leases, held = lease_rows(*more, several=several), f"{is_of_lease(several=several)} AND {IS_HELD}"
+        leases = lease_rows(*more, several=several)
+        held = f"{is_of_lease(several=several)} AND {IS_HELD}"
         return statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}")
 
     return {several: form(several=several) for several in (False, True)}
@@ -151,7 +153,8 @@ def lock_lanes(*, several: bool) -> str:
 
     It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
     """
-    leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {IS_HELD}"
+    leases = lease_rows(several=several)
+    condition = f"{is_of_lease(several=several)} AND {IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
         AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))

@@ -84,7 +84,8 @@ class MessageListingStatements:
         self.count = self._within("SELECT count(*) FROM mesh_messages", "(timestamp, id) > (:time, :id)")
 
     def _listing(self, order: tuple[str, ...], *, newest_first: bool, behind: bool) -> Statement:
-        sort_key, start = ", ".join(order), ", ".join(f":{name}" for name in START[: len(order)])
+        sort_key = ", ".join(order)
+        start = ", ".join(f":{name}" for name in START[: len(order)])
         if not newest_first:
             return self._within(_SELECT, f"({sort_key}) > ({start})", f"ORDER BY {sort_key} LIMIT :limit")
         condition = f"({sort_key}) < ({start}) AND " * behind + "timestamp >= :first"

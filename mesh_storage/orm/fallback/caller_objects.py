@@ -132,8 +132,10 @@ class _Snapshot:
 
     def __init__(self, entity: Any) -> None:
         state: InstanceState[Any] = inspect(entity)
-        self._entity, self._key = ref(entity), state.key
-        self._before, self._changes = dict(state.dict), dict(state.committed_state)
+        self._entity = ref(entity)
+        self._key = state.key
+        self._before = dict(state.dict)
+        self._changes = dict(state.committed_state)
         self._expired = set(state.expired_attributes)
         self._parents = dict(state.parents)
         self._after: dict[str, Any] = {}
@@ -157,8 +159,10 @@ class _Snapshot:
 
     def note_result(self, *, keep_defaults: bool) -> None:
         """Record which attributes the call has set, so that a rollback does not undo the caller's later changes."""
-        state, before = self.state, self._before
-        held, kept = state.dict, model_of(state.class_).python_defaults if keep_defaults else ()
+        state = self.state
+        before = self._before
+        held = state.dict
+        kept = model_of(state.class_).python_defaults if keep_defaults else ()
         self._after = {
             name: value
             for name in held.keys() | before.keys()
@@ -171,7 +175,8 @@ class _Snapshot:
         entity: Any = self._entity()
         if entity is None:
             return
-        state, held = self.state, self.state.dict
+        state = self.state
+        held = self.state.dict
         if issubclass(entity.__class__, Versioned):
             setattr(entity, UNDONE, held.get(version_name(entity.__class__)))
         if self.was_new:
@@ -192,7 +197,9 @@ class _Snapshot:
             make_transient(state.obj())
         state.parents.update(self._parents)
         state.committed_state.update(self._changes)
-        state.key, state.modified, state.expired = self._key, bool(state.committed_state), False
+        state.key = self._key
+        state.modified = bool(state.committed_state)
+        state.expired = False
         state.expired_attributes.clear()
         state.expired_attributes.update(self._expired - state.dict.keys())
 

@@ -147,7 +147,8 @@ class DuplicateReads:
         added: set[State] = set()
         removed: set[State] = set()
         for change in changes:
-            before, after = set(self._represent(change.original)), set(self._represent(change.current))
+            before = set(self._represent(change.original))
+            after = set(self._represent(change.current))
             removed |= before - after
             # A backref cannot tell whether a many-to-many collection that is not loaded already has an item.
             if relationship.key in change.state.dict or relationship.secondary is None:

@@ -97,7 +97,8 @@ def _read_parent_keys(
 
     The rows are not locked, because other writes lock a parent before its children and could deadlock with this one.
     """
-    parent, target = model_of(relationship.parent.class_), model_of(relationship.mapper.class_)
+    parent = model_of(relationship.parent.class_)
+    target = model_of(relationship.mapper.class_)
     alias = aliased(parent.model, flat=True)
     joined = aliased(target.model, flat=True)
     child_key = [getattr(joined, name) for name in target.keys]

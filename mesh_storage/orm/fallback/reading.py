@@ -60,7 +60,8 @@ def options(model: Model[Any], load: Sequence[Any] = ()) -> list[Any]:
         each for each in load if issubclass(type(each), orm.RelationshipProperty)
     ]
     given = [each for each in load if not issubclass(type(each), orm.RelationshipProperty)]
-    mapper, chosen = model.mapper, [*given, *map(_loader, relationships), *_subclass_columns(model)]
+    mapper = model.mapper
+    chosen = [*given, *map(_loader, relationships), *_subclass_columns(model)]
     # Do not add the default loader options, which could conflict with the caller's options for the same attributes.
     if given:
         return [*chosen, *(orm.undefer(each.class_attribute) for each in mapper.column_attrs if each.deferred)]

@@ -97,7 +97,8 @@ def skip_stored_links(session: Session, entities: Sequence[Any]) -> None:
             if is_many_to_many and change.added and not change.original:
                 changes[change.relationship].append(change)
     for relationship, group in changes.items():
-        parent, target = model_of(relationship.parent.class_), model_of(relationship.mapper.class_)
+        parent = model_of(relationship.parent.class_)
+        target = model_of(relationship.mapper.class_)
         alias = aliased(target.model, flat=True)
         query = sa.select(*parent.key_attributes, *(getattr(alias, name) for name in target.keys))
         query = query.select_from(parent.model).join(relationship.class_attribute.of_type(alias))

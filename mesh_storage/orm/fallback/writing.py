@@ -64,7 +64,9 @@ class Writer:
             StaleDataError: The row has a different version or does not exist.
         """
         model, objects = _described(entity)
-        state, version, values = sa.inspect(entity), objects.columns.version, objects.changed_values(entity)
+        state = sa.inspect(entity)
+        version = objects.columns.version
+        values = objects.changed_values(entity)
         model.key(key)
         self._check(entity, values, objects.columns.ours)
         if state.identity == tuple(key) and (expected is not None or version not in state.dict):
@@ -193,7 +195,8 @@ class Writer:
 
     def _prepis_new(self, entity: Any) -> None:
         model, objects = _described(entity)
-        state, columns = sa.inspect(entity), objects.columns
+        state = sa.inspect(entity)
+        columns = objects.columns
         if state.persistent:
             raise AlreadyExistsError(f"this {model.name} is already stored and in uow.session; use update or put")
         if state.has_identity:  # A Session would not insert an object that already has an identity.
@@ -231,7 +234,8 @@ class Writer:
     def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
         """Adjust a stored object's pending changes so that they match `values` exactly."""
         model, objects = _described(entity)
-        state, version = sa.inspect(entity), objects.columns.version
+        state = sa.inspect(entity)
+        version = objects.columns.version
         held = state.dict
         for name in (state.committed_state.keys() & model.columns.keys()) - values.keys():
             original = state.committed_state.pop(name)
@@ -257,14 +261,16 @@ class Writer:
         Event listeners then receive the caller's own object during the flush.
         """
         model, objects = _described(entity)
-        state, row = sa.inspect(entity), instance_dict(stored)
+        state = sa.inspect(entity)
+        row = instance_dict(stored)
         if type(stored) is not type(entity) and model.mapper.polymorphic_on is not None:
             raise AlreadyExistsError(
                 f"the row of this {model.name} is a {type(stored).__name__}; delete that row first"
             )
         if state.key != sa.inspect(stored).key:
             make_transient(entity)
-        held, from_row = state.dict, objects.columns.overwritten | objects.columns.kept
+        held = state.dict
+        from_row = objects.columns.overwritten | objects.columns.kept
         for name in model.columns:
             if name in values:
                 held[name] = values[name]

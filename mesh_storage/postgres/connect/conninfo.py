@@ -166,7 +166,8 @@ def _fill(arguments: dict[str, Any], name: str, setting: object) -> None:
     """Fill in the hosts or ports that the URL omits. In a multi-host URL, only the empty entries are filled."""
     if setting is None:
         return
-    from_url, configured = str(arguments.get(name) or "").split(","), str(setting).split(",")
+    from_url = str(arguments.get(name) or "").split(",")
+    configured = str(setting).split(",")
     if from_url == [""]:
         arguments[name] = setting
     elif "" in from_url:

@@ -96,7 +96,8 @@ def masked_env_vars(names: Sequence[str] = _NOT_OVERRIDABLE) -> Generator[None]:
         yield
         return
     with _mask_lock:
-        original, kept = _environ.value, _filter_environment(tuple(f"{name}=".encode() for name in present))
+        original = _environ.value
+        kept = _filter_environment(tuple(f"{name}=".encode() for name in present))
         filtered = _filtered_environments[kept]
         _environ.value = ctypes.addressof(filtered)
         try:

@@ -148,7 +148,8 @@ def _is_plain(rest: str) -> bool:
         return False
     login, at, location = rest[2:].partition("@")
     if not at or "/" in login:
-        login, location = "", rest[2:]
+        login = ""
+        location = rest[2:]
     authority, _, path = location.partition("?")[0].partition("/")
     return not (
         "@" in authority

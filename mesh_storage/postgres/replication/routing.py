@@ -111,7 +111,8 @@ class ReplicaRequirements:
             return "unverified"
         if not state.standby:
             return "promoted"
-        replayed, written = state.position, primary.position
+        replayed = state.position
+        written = primary.position
         if (replayed.system, state.database) != (
             written.system,
             primary.database,
@@ -165,7 +166,8 @@ class FailedWait:
 
     def note(self, seconds: float) -> None:
         if not self.would_time_out(seconds):
-            self._seconds, self._until = seconds, now() + _FAILED_WAIT_TTL_S
+            self._seconds = seconds
+            self._until = now() + _FAILED_WAIT_TTL_S
 
     def would_time_out(self, seconds: float) -> bool:
         return seconds <= self._seconds and now() < self._until
@@ -203,7 +205,8 @@ class ReplicaBackoff(Backoff):
         if current_time < self._until:
             return False
         if self._until:
-            self._until, self._on_trial = current_time + self.length, True
+            self._until = current_time + self.length
+            self._on_trial = True
         return True
 
     def fail(self, seconds: float) -> None:

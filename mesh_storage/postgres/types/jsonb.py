@@ -157,7 +157,8 @@ def read_all(received: Iterable[str]) -> Generator[JSON]:
         size += len(value)
         if size > _DECODE_BATCH_SIZE:
             yield from loads_all(texts)
-            texts, size = [], 0
+            texts = []
+            size = 0
     yield from loads_all(texts)
 
 

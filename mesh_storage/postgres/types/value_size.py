@@ -119,7 +119,8 @@ class _Measurer:
 
 def _check_expanded_size(values: Iterable[object], field: str) -> None:
     """Check the size of nested values, in time proportional to the memory that they occupy."""
-    measurer, total = _Measurer(field), 0
+    measurer = _Measurer(field)
+    total = 0
     for value in values:
         value_size = measurer.size(value)
         if value_size > MAX_VALUE_BYTES:

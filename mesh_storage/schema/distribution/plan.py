@@ -17,7 +17,8 @@ from mesh_storage.schema.triggers.library_tables import (
     trigger_of_shared_names,
 )
 
-MESSAGES, LANES = "mesh_messages", "mesh_delivery_lanes"
+MESSAGES = "mesh_messages"
+LANES = "mesh_delivery_lanes"
 COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
 """The distributed tables and their distribution columns. All other tables stay on the coordinator."""
 LOCAL = tuple(name for name in table_names.TABLES if name not in COLUMNS)
@@ -62,7 +63,8 @@ class Catalog:
     """The library tables in a database and their current distribution state."""
 
     def __init__(self, connection: Driver, location: table_lookup.Location) -> None:
-        self.connection, self.namespace = connection, location.namespace
+        self.connection = connection
+        self.namespace = location.namespace
         self.oids = {**dict(rows(connection, _OIDS, self.namespace, [*table_names.TABLES])), **location.tables}
         self.methods = methods_of(connection)
         self.left = [table for table in COLUMNS if (self.methods or {}).get(self.oids[table]) != "h"]

@@ -84,7 +84,8 @@ def restoring_settings(connection: sqlalchemy.Connection, *names: str) -> Genera
 
     If the connection is in a transaction, the block must change these settings only inside `atomic`.
     """
-    was_in_transaction, is_local = connection.in_transaction(), in_transaction_block(connection)
+    was_in_transaction = connection.in_transaction()
+    is_local = in_transaction_block(connection)
     before = dict(
         rows(connection, f"SELECT name, current_setting(name) FROM unnest(ARRAY[{literals(*names)}]) AS name")
     )

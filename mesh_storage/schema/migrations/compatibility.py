@@ -107,7 +107,8 @@ def rename_version_table(connection: sqlalchemy.Connection, location: Location) 
     """
     if location.version_table != FORMER_VERSION_TABLE:
         return
-    former, version_table = quoted(location.namespace, FORMER_VERSION_TABLE), quoted(location.namespace, VERSION_TABLE)
+    former = quoted(location.namespace, FORMER_VERSION_TABLE)
+    version_table = quoted(location.namespace, VERSION_TABLE)
     execute(connection, f"LOCK TABLE {former} IN ACCESS EXCLUSIVE MODE")
     if location.shared:
         execute(

@@ -112,7 +112,8 @@ def lock(table: str, referring: str | None = None) -> None:
     orders = cycle([(table,)] if referring is None else [(table, referring), (referring, table)])
 
     def attempt() -> None:
-        tables, limit_ms = next(orders), next(limits)
+        tables = next(orders)
+        limit_ms = next(limits)
         for _ in range(2 * (len(tables) - 1)):
             with suppress(InUseError):
                 return _lock(tables, limit_ms)

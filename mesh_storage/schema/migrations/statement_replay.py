@@ -39,7 +39,9 @@ class StatementReplay:
 
     def begin(self, connection: sqlalchemy.Connection) -> None:
         self._committed = is_autocommit(connection) or (self._committed and not self._applied)
-        self._applied, self._done, self._has_read = False, [], False
+        self._applied = False
+        self._done = []
+        self._has_read = False
         connection.exec_driver_sql(f"SET lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
 
     def execute(self, method: str, cursor: Any, statement: str, parameters: Any) -> bool:
@@ -63,7 +65,8 @@ class StatementReplay:
             runner.retry_while_locked(partial(self._replay, cursor))
         self._has_read |= cursor.description is not None
         if self._is_idle():
-            self._done, self._has_read = [], False
+            self._done = []
+            self._has_read = False
         return True
 
     def _execute_once(self, method: str, cursor: Any, statement: str, parameters: Any) -> None:

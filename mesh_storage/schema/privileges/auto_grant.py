@@ -52,7 +52,8 @@ def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
 
     def keep() -> None:
         nonlocal known
-        before, known = known, {*column(connection, _LIBRARY_TABLES_AND_COLUMNS)}
+        before = known
+        known = {*column(connection, _LIBRARY_TABLES_AND_COLUMNS)}
         if known <= before:
             return
         for role, needed in _roles(connection):
@@ -92,7 +93,8 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
             needed = new.needed(writes=writes)
             usage = [f"USAGE ON SCHEMA {name}" for name in schemas(connection, needed, closed_to=role)]
             execute(connection, *(f"GRANT {clause} TO {quoted(role)}" for clause in (*usage, *clauses(needed))))
-        (before, roles), known = look(), now
+        (before, roles) = look()
+        known = now
 
     return keep
 

@@ -51,7 +51,9 @@ class Role:
     def __init__(
         self, connection: Connection, relations: Relations, name: str, on_library_tables: Grants, *, writes: bool | None
     ) -> None:
-        self._connection, self._relations, self._name = connection, relations, name
+        self._connection = connection
+        self._relations = relations
+        self._name = name
         self._library_tables = [*relations.ours.values()]
         self._anchor = relations.ours[VERSION_TABLE]
         self._needed = {
@@ -69,13 +71,16 @@ class Role:
 
     def statements(self) -> Iterator[str]:
         """Yield the statements that grant the required privileges and revoke any others on the same tables."""
-        connection, needed, grantee = self._connection, self._needed, self._grantee
+        connection = self._connection
+        needed = self._needed
+        grantee = self._grantee
         ((database, namespace, owner),) = rows(connection, _DATABASE_SCHEMA_OWNER, self._anchor)
         yield f"GRANT CONNECT ON DATABASE {database} TO {grantee}"
         yield f"GRANT USAGE ON SCHEMA {', '.join(schemas(connection, needed))} TO {grantee}"
         if self._by_default:
             yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
-        excess, optional = list[tuple[str, str]](), list[tuple[str, str]]()
+        excess = list[tuple[str, str]]()
+        optional = list[tuple[str, str]]()
         for table, privilege, grantable in rows(connection, _GRANTED, [*{*self._library_tables, *needed}], self._name):
             if not is_among(privilege, needed.get(table, ())):
                 excess.append((table, privilege))
@@ -90,7 +95,8 @@ class Role:
 
         The statement covers only tables that are not known to be library tables or application tables.
         """
-        known, privileges = [*self._library_tables, *self._relations.app_owned.tables], self._by_default
+        known = [*self._library_tables, *self._relations.app_owned.tables]
+        privileges = self._by_default
         if privileges and (
             other_tables := column(
                 self._connection, _GRANTED_BY_DEFAULT, self._name, self._anchor, known, privileges, known
@@ -100,7 +106,9 @@ class Role:
 
     def check_granted(self) -> None:
         """Raise an error if a GRANT had no effect (PostgreSQL only warns), and log any excess privileges."""
-        connection, needed, role = self._connection, self._needed, self._name
+        connection = self._connection
+        needed = self._needed
+        role = self._name
         ((connects, creates),) = rows(connection, _CONNECT_AND_CREATE, role=role, table=self._anchor)
         not_found = [
             *([] if connects else ["CONNECT ON the database"]),

@@ -21,7 +21,8 @@ from collections.abc import Iterator, Mapping
 from mesh_storage.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
 from mesh_storage.models.table_names import EPOCH, LOG
 
-DELIVERIES, NODE_STATES = "mesh_deliveries", "mesh_node_state"
+DELIVERIES = "mesh_deliveries"
+NODE_STATES = "mesh_node_state"
 DELIVERIES_SEQUENCE = "mesh_deliveries_seq_seq"
 SEQ_TRIGGER = "mesh_deliveries_seq"
 NAME_TRIGGER = "nodes_ambiguous_state"
@@ -141,7 +142,8 @@ def triggers(table: str) -> Iterator[str]:
 def _trigger_of_deliveries() -> str:
     # A delivery in the state `waiting` is blocked by earlier deliveries with the same receiver and key. Its `seq` must
     # be higher than the `seq` of those deliveries. Deliveries in other states do not need this check.
-    event, needs_new_seq = f"BEFORE INSERT ON {DELIVERIES}", f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
+    event = f"BEFORE INSERT ON {DELIVERIES}"
+    needs_new_seq = f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
     # Skip the trigger if the deliveries table does not exist, as in a backup of an early revision. Also skip the
     # trigger in a distributed database, because Citus does not allow triggers on distributed tables.
     return f"""
@@ -299,7 +301,8 @@ def _log(table: str) -> str:
     table. The function for `nodes` also runs `_delete_ambiguous_state`.
     """
     aggregate, key = WATCHED[table]
-    draw, insert = _draw_number("OLD.version"), f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
+    draw = _draw_number("OLD.version")
+    insert = f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
     touched = ""
     if table in EXPIRING:
         touched = f"""
@@ -396,7 +399,9 @@ def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = ""
     For a function that is not a trigger function, EXECUTE is revoked only when the function is first created, so later
     grants by its owner are kept.
     """
-    guard, function, returns = "", f"{name}({takes or ''})", "bigint" if takes else "trigger"
+    guard = ""
+    function = f"{name}({takes or ''})"
+    returns = "bigint" if takes else "trigger"
     settings += "SET search_path = pg_catalog, pg_temp "
     close = _CLOSE.format(function=function, unless="" if takes is None else " AND NOT known")
     if takes is None:

@@ -80,11 +80,13 @@ class Entries:
             self._client.connection_pool.disconnect()
 
     def _failed(self, client: Any, error: Exception) -> None:
-        node, is_current = moved_to(error), client is self._client
+        node = moved_to(error)
+        is_current = client is self._client
         # Follow a Redis Cluster redirect. After any other error, reconnect to the node in the URL, which knows where
         # the hash slot has moved.
         if is_current and node != self._node:
-            self._client, self._node = connect(self._url, node), node
+            self._client = connect(self._url, node)
+            self._node = node
         # If the Redis client has been replaced, disconnect the old client so that its connections do not leak.
         if client is not self._client:
             with suppress(Exception):

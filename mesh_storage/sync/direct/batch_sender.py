@@ -248,7 +248,8 @@ class BatchSender:
             return
         if error.committed == "locally":  # Without the rows, it is unknown which calls the statement has skipped.
             error = copy_error(error)
-            error.committed, error.args = "unknown", ("the batch was interrupted while it waited for the standby",)
+            error.committed = "unknown"
+            error.args = ("the batch was interrupted while it waited for the standby",)
         self._report(self, calls, [copy_error(error) for _ in calls])
 
 

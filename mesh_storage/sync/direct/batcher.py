@@ -53,7 +53,8 @@ class Batcher:
 
     def after_fork(self) -> None:
         """Start without queued calls. The calls that a forked child inherits are sent by the parent."""
-        self._lock, self._keys = threading.Lock(), KeyOrder()
+        self._lock = threading.Lock()
+        self._keys = KeyOrder()
         self._alarms = Alarms()
         self._queues: dict[Hashable, BatchQueue] = {}
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
@@ -224,7 +225,8 @@ class Batcher:
 
     def _wait_for_row(self, call: Call, separately: Separately) -> Any:
         """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
-        waiters, end = self._lock_waiters, min(now() + self._lock_timeout, call.deadline or math.inf)
+        waiters = self._lock_waiters
+        end = min(now() + self._lock_timeout, call.deadline or math.inf)
         while not waiters.try_acquire() and not waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
             if call.deadline is not None and now() >= call.deadline:
                 raise StorageTimeoutError("the call exceeded its timeout while it waited for a locked row")

@@ -86,7 +86,10 @@ class Call(Signal):
         kwargs: dict[str, Any],
         binding: tuple[Operation, Hashable, Any],
     ) -> None:
-        self.repository, self.method, self.args, self.kwargs = repository, method, args, kwargs
+        self.repository = repository
+        self.method = method
+        self.args = args
+        self.kwargs = kwargs
         self.operation, self.key, self.item = binding
         self.outcome: Outcome | None = None
         self.deadline: float | None = None

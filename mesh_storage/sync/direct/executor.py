@@ -55,7 +55,8 @@ class CallExecutor:
         Raises:
             InvalidInputError: An option is invalid.
         """
-        self.shared, self.options = shared, options
+        self.shared = shared
+        self.options = options
         self.batcher = shared.batcher if options.lease is None and not options.replica else None
         """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
@@ -80,7 +81,8 @@ class CallExecutor:
         If `mode` is None, `work` is an `Call`, which the batcher may execute in a batch instead.
         """
         in_flight = self.shared.in_flight
-        caller, failure = in_flight.new_caller(), None
+        caller = in_flight.new_caller()
+        failure = None
         call: Any = work
         batcher = self.batcher
         batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
@@ -136,9 +138,11 @@ class CallExecutor:
     def _observed(self, batcher: Batcher, call: Call, options: TransactionOptions, retry: Retry | None) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
-        unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
+        unit = self.shared.pool.observer.begin(retry)
+        started = time.perf_counter()
         operation = unit.operation(call.repository.name, call.method)
-        span, failure = unit.start(operation, (), {}), None
+        span = unit.start(operation, (), {})
+        failure = None
         try:
             return batcher.attempt(call, options, self._separately)
         except BaseException as error:
@@ -200,7 +204,8 @@ class CallExecutor:
         return UnitOfWork(LazyTransaction(self.shared.pool, self._by_mode[CallMode.READ]), None)
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> UnitOfWorkContext:
-        options, transaction_options = self.options, self._by_mode[mode]
+        options = self.options
+        transaction_options = self._by_mode[mode]
         if retry is not None:
             transaction_options = transaction_options._replace(timeout=retry.timeout())
         if not transaction_options.read_only:

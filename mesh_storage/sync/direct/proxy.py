@@ -35,11 +35,14 @@ class RepositoryProxy:
     __slots__ = ("_executor", "_storage", "_target")
 
     def __init__(self, storage: object, executor: CallExecutor, target: Target) -> None:
-        self._storage, self._executor, self._target = storage, executor, target
+        self._storage = storage
+        self._executor = executor
+        self._target = target
 
     def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Start a call. In the async API, the caller awaits the result."""
-        executor, target = self._executor, self._target
+        executor = self._executor
+        target = self._target
         batcher = executor.batcher
         if batcher is not None and (bind := batcher.methods[target.model or target.name].get(method)) is not None:
             try:
@@ -51,7 +54,8 @@ class RepositoryProxy:
                 if call.item is None:
                     call.kwargs = _repeatable_values(kwargs)
                 return executor.run(self._storage, None, call)
-        args, kwargs = tuple(map(_repeatable, args)), _repeatable_values(kwargs)
+        args = tuple(map(_repeatable, args))
+        kwargs = _repeatable_values(kwargs)
         work = MethodCall(target, method, args, kwargs)
         return executor.run(self._storage, target.mode(method, args, kwargs), work)
 

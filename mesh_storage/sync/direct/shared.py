@@ -18,7 +18,8 @@ class SharedState:
     """The connections, batches and long polls of all direct calls on one storage."""
 
     def __init__(self, pool: Pool, replicas: Replicas, settings: Settings) -> None:
-        self.pool, self.replicas = pool, replicas
+        self.pool = pool
+        self.replicas = replicas
         self.in_flight = InFlight()
         self.batcher = Batcher(pool, self.in_flight, settings) if settings.auto_batch else None
         self.poller = DeliveryPoller(pool, self.in_flight)

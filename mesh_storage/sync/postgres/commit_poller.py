@@ -46,7 +46,8 @@ class CommitPoller:
     """Polls the server on behalf of all witers of one pool, and caches the latest result."""
 
     def __init__(self) -> None:
-        self._latest, self._lock = PollResult(-math.inf), FairSemaphore(1)
+        self._latest = PollResult(-math.inf)
+        self._lock = FairSemaphore(1)
 
     def poll(self, acquire: Callable[[TransactionOptions], Transaction], max_age: float) -> PollResult:
         """Return the cached result, polling the server first if it is older than `max_age` seconds."""

@@ -42,8 +42,10 @@ from mesh_storage.util import clock
 T = TypeVar("T")
 
 # These are plain integers, because looking up an enum member costs as much as a function call.
-IDLE, ACTIVE = TransactionStatus.IDLE.value, TransactionStatus.ACTIVE.value
-ABORTED, LOST = TransactionStatus.INERROR.value, TransactionStatus.UNKNOWN.value
+IDLE = TransactionStatus.IDLE.value
+ACTIVE = TransactionStatus.ACTIVE.value
+ABORTED = TransactionStatus.INERROR.value
+LOST = TransactionStatus.UNKNOWN.value
 _ERROR = ExecStatus.FATAL_ERROR.value
 _OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
 _STATEFUL = ("CREATE", "DECLARE", "LISTEN", "PREPARE", "SET")
@@ -129,13 +131,16 @@ class DeadlineConnection(psycopg.Connection[Row]):
     @contextmanager
     def grace(self) -> Generator[None]:
         """Extend the deadline by a grace period for the cleanup in this block. Nested blocks do not extend it again."""
-        deadline, was_cleaning_up = self.deadline, self._cleaning_up
+        deadline = self.deadline
+        was_cleaning_up = self._cleaning_up
         if deadline is not None and not was_cleaning_up:
-            self.deadline, self._cleaning_up = max(deadline, clock.now()) + GRACE_S, True
+            self.deadline = max(deadline, clock.now()) + GRACE_S
+            self._cleaning_up = True
         try:
             yield
         finally:
-            self.deadline, self._cleaning_up = deadline, was_cleaning_up
+            self.deadline = deadline
+            self._cleaning_up = was_cleaning_up
 
     def answer(self) -> PGresult:
         """Return the last result of the statement that was sent. Raises the same errors as `wait`.

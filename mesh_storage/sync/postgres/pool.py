@@ -154,7 +154,9 @@ class Pool:
             options = options._replace(isolation=self._isolation)
         deadline = None if options.timeout is None else now() + options.timeout
         started = 0.0 if self.observer is None else now()
-        has_slot, connection, connecting = self._semaphore.try_acquire(), None, None
+        has_slot = self._semaphore.try_acquire()
+        connection = None
+        connecting = None
         try:
             if not has_slot and not options.overflow:
                 has_slot = self._wait(options.timeout, until)
@@ -196,7 +198,8 @@ class Pool:
             return
         if transaction.closed:  # The connection was already released, and another transaction may be using it by now.
             return
-        connection, transaction.fall_back = transaction.connection, None
+        connection = transaction.connection
+        transaction.fall_back = None
         try:
             transaction.closed = (
                 transaction.is_reusable() and connection in self._lent and not connection.events.needs_checkin
@@ -332,7 +335,8 @@ class Pool:
 
     def _clean_up(self, transaction: Transaction) -> None:
         """Roll back and reset a transaction's connection, then return it to the pool or discard it."""
-        connection, is_reusable = transaction.connection, False
+        connection = transaction.connection
+        is_reusable = False
         try:
             if transaction.is_lost:
                 self._lost_at = now()

@@ -84,7 +84,8 @@ class PrivateSession(Session):
 
     def flush(self, objects: Any = None) -> None:
         """Flush without letting a failure roll back the whole transaction. SQLAlchemy has no option for this."""
-        connection, session_transaction = self.connection(), self.get_transaction()
+        connection = self.connection()
+        session_transaction = self.get_transaction()
         assert session_transaction is not None, "the session has a connection"
         joined: Any = session_transaction._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
         joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))

@@ -80,7 +80,8 @@ class Replicas:
         self.timeout = settings.replica_timeout
         self.positions = PrimaryPositions()
         self._in_order = server.replicas_in_order
-        settings, observer = replica_settings(settings), primary.observer
+        settings = replica_settings(settings)
+        observer = primary.observer
         self.all = [
             Replica(Pool(settings, each, observer and observer.of_replica(each), primary.sessions), each)
             for each in server.replicas
@@ -121,7 +122,8 @@ class Replicas:
         Concurrent callers do not repeat a query that is in progress. If the query fails or is not done by `until`, the
         cached position is kept.
         """
-        newest, current_time = self.positions.newest, now()
+        newest = self.positions.newest
+        current_time = now()
         if newest is not None and (now() - newest.at <= oldest or current_time < self._query_deadline):
             return
         self._query_deadline = until
@@ -164,7 +166,8 @@ class ReplicaReader:
     def acquire(self, options: TransactionOptions) -> Transaction:
         """Acquire a connection to a replica that meets the requirements, or else to the primary."""
         self._wanted.check(options)
-        self._options, self._deadline = options, None if options.timeout is None else now() + options.timeout
+        self._options = options
+        self._deadline = None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
             return self._from_primary()
         self._replicas.primary.checked_server(self._deadline)
@@ -176,7 +179,8 @@ class ReplicaReader:
 
     def _from_replica(self) -> Transaction | Reason:
         """Return a transaction on the first suitable replica, or the reason why no replica is suitable."""
-        max_wait, timeout = self._replicas.timeout, self._options.timeout
+        max_wait = self._replicas.timeout
+        timeout = self._options.timeout
         # Half of the timeout is reserved for the fallback to the primary.
         self._limit = max_wait if timeout is None else min(max_wait, timeout / 2)
         end = now() + self._limit
@@ -267,7 +271,8 @@ class ReplicaReader:
 
         The replica is not queried if its cached state already meets the requirements.
         """
-        wanted, positions = self._wanted, self._replicas.positions
+        wanted = self._wanted
+        positions = self._replicas.positions
         known = transaction.connection.state
         if known is not None and now() - known.at < FRESH_S and wanted.reason_against(known, positions) is None:
             return None
@@ -317,11 +322,13 @@ class ReplicaReader:
         return transaction
 
     def _from_server(self) -> Transaction | None:
-        primary, wanted = self._replicas.primary, self._wanted
+        primary = self._replicas.primary
+        wanted = self._wanted
         transaction = primary.acquire(self._options_left())
         if not wanted.needs_freshness:
             return transaction
-        connection, is_usable = transaction.connection, False
+        connection = transaction.connection
+        is_usable = False
         try:
             if connection.state is None or now() - connection.state.at > FRESH_S or not wanted.is_met(connection.state):
                 connection.state = transaction.server_state()

@@ -34,7 +34,8 @@ class FairSemaphore:
 
     def acquire(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
-        turn, queued = Turn(), False
+        turn = Turn()
+        queued = False
         try:
             self._waiting.append(turn)
             queued = True

@@ -92,7 +92,8 @@ class JoinedSession(Session):
 
     def fallback_reasons(self, call: str) -> Iterator[str]:
         """Yield this session's listeners and options that prevent a repository from bypassing the session."""
-        dispatch, connection = self.dispatch, self._joined.connection
+        dispatch = self.dispatch
+        connection = self._joined.connection
         for name, calls in SESSION_EVENTS.items():
             if getattr(dispatch, name).listeners and call in calls:
                 yield f"{name} session listener"
@@ -215,7 +216,8 @@ class JoinedSession(Session):
         If the whole transaction was rolled back, the unit of work is marked as failed so that it cannot commit. If only
         a savepoint was rolled back, only the writes made since that savepoint are undone.
         """
-        savepoint, joined = self.get_nested_transaction(), self._joined
+        savepoint = self.get_nested_transaction()
+        joined = self._joined
         if savepoint is not None and savepoint in self._splits:
             self._splits[savepoint][1].undo()
         if not self._following_rollback and joined.is_idle() and not joined.connection.sqlalchemy.in_transaction():
@@ -239,7 +241,9 @@ class JoinedSession(Session):
 
     def follow_rollback(self) -> None:
         """Update the session after a rollback. Objects inserted in the transaction become transient again."""
-        self._following_rollback, self.awaits_commit, self._is_prepared = True, False, False
+        self._following_rollback = True
+        self.awaits_commit = False
+        self._is_prepared = False
         try:
             self._roll_back_objects()
         finally:
@@ -316,7 +320,9 @@ def _note_query(executed: ORMExecuteState) -> None:
 @event.listens_for(JoinedSession, "do_orm_execute")
 def _check_versions(executed: ORMExecuteState) -> None:
     """Raise a clear error if a bulk UPDATE by primary key omits the row versions. SQLAlchemy would raise `KeyError`."""
-    mapper, statement, rows = executed.bind_mapper, executed.statement, executed.parameters
+    mapper = executed.bind_mapper
+    statement = executed.statement
+    rows = executed.parameters
     if mapper is None or mapper.version_id_col is None or not isinstance(rows, list):
         return
     name = mapper.get_property_by_column(mapper.version_id_col).key

@@ -312,7 +312,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
         state = self._state()
         if end >= state.last_index or start > state.snapshot_index + 1:
             state = self._lock()
-        first, last = state.snapshot_index + 1, state.last_index
+        first = state.snapshot_index + 1
+        last = state.last_index
         if state.is_empty or end < first or start > last:
             return 0
         if start > first and end < last:
@@ -412,7 +413,8 @@ class ConsensusLogRepository(Repository[LogEntry]):
     def _append_slowly(self, new: NewEntries) -> None:
         """Handle the slow cases of an append: a new group, an overlap with existing entries, or a conflict."""
         state = self._lock()
-        first, last = state.snapshot_index + 1, state.last_index
+        first = state.snapshot_index + 1
+        last = state.last_index
         if last and new.first_index > last + 1:
             raise ConflictError(f"index {new.first_index} leaves a gap: the last index is {last}")
         if last and new.first_index < first:

@@ -46,7 +46,8 @@ class Maintenance(DeliveryQueue):
         Messages locked by other transactions are skipped.
         """
         statement = statements[not self._is_single_server()]
-        progress, number = purge_progress(self._transaction.connection), 0
+        progress = purge_progress(self._transaction.connection)
+        number = 0
         # Reset the purge progress on rollback, because a rollback restores the deleted messages.
         self._transaction.writes.before.append(progress.forget)
         after = progress.last
@@ -65,7 +66,8 @@ class Maintenance(DeliveryQueue):
             progress.forget()
             if from_the_beginning:
                 return number
-            after, from_the_beginning = FIRST, True
+            after = FIRST
+            from_the_beginning = True
 
     def _forget_outcomes(self) -> None:
         """Delete a batch of outcome rows whose messages no longer exist."""

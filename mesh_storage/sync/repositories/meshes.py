@@ -26,7 +26,9 @@ _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, upda
 
 # These are scrypt's cost parameters for interactive use (RFC 7914, section 2), which take 16 MiB and about 40 ms. They
 # are stored with each hash, so that they can be raised later.
-_COST, _BLOCK_SIZE, _PARALLELIZATION = 2**14, 8, 1
+_COST = 2**14
+_BLOCK_SIZE = 8
+_PARALLELIZATION = 1
 
 
 class MeshRepository(ModelRepository[MeshT]):
@@ -73,7 +75,8 @@ class MeshRepository(ModelRepository[MeshT]):
         if key is not None:
             validation.text("key", key, empty=True)
         mesh = self.get(validation.text("Mesh.id", mesh_id, 255))
-        allow_join, hashed = mesh.allow_join, mesh.join_key_hash
+        allow_join = mesh.allow_join
+        hashed = mesh.join_key_hash
         if not allow_join or hashed is None:
             return bool(allow_join)
         return key is not None and call_blocking(_matches, key, hashed)

@@ -89,10 +89,8 @@ class MessageRepository(DeliveryQueue):
         repository. If all three are omitted, the same cursor can be used to page in either direction.
         """
         if criteria or order_by is not None or load:
-            matching, order = (
-                store_sql.criteria_of(to_node, from_node, since, until),
-                store_sql.order_of(order_by, newest_first),
-            )
+            matching = store_sql.criteria_of(to_node, from_node, since, until)
+            order = store_sql.order_of(order_by, newest_first)
             return self._by_criteria.page(*criteria, *matching, order_by=order, load=load, after=after, limit=limit)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).page(after, limit)
 
@@ -111,10 +109,8 @@ class MessageRepository(DeliveryQueue):
     ) -> Generator[Message, None, None]:
         """Yield all messages that `page` lists, with at most `batch_size` in memory."""
         if criteria or order_by is not None or load:
-            matching, order = (
-                store_sql.criteria_of(to_node, from_node, since, until),
-                store_sql.order_of(order_by, newest_first),
-            )
+            matching = store_sql.criteria_of(to_node, from_node, since, until)
+            order = store_sql.order_of(order_by, newest_first)
             return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
 
@@ -211,12 +207,14 @@ class MessageRepository(DeliveryQueue):
         }
         if key is not None:
             parameters["key"] = validation.text("key", key, enqueue_sql.KEY_LENGTH)
-        keyed, to_others = key is not None, parameters["receivers"] != [attributes.get("to_node")]
+        keyed = key is not None
+        to_others = parameters["receivers"] != [attributes.get("to_node")]
         if to_others and self._transaction.pool.is_distributed:
             raise _other_receivers_error()
         try:
             with self._transaction.apart([message]):
-                send, queue = enqueue_sql.SEND[keyed, to_others], enqueue_sql.QUEUE[keyed]
+                send = enqueue_sql.SEND[keyed, to_others]
+                queue = enqueue_sql.QUEUE[keyed]
                 self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
@@ -243,7 +241,8 @@ class MessageRepository(DeliveryQueue):
             return 0
         positions = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
         parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
-        send, queue = enqueue_sql.SEND_MANY[expires is not None], enqueue_sql.QUEUE_MANY[expires is not None]
+        send = enqueue_sql.SEND_MANY[expires is not None]
+        queue = enqueue_sql.QUEUE_MANY[expires is not None]
         writer = ShardedWriter(self._transaction)
         queued = 0
         # Another transaction may delete an existing message before this call has queued it. In that case, the next
@@ -330,7 +329,8 @@ class MessageRepository(DeliveryQueue):
         if isinstance(ids, EXPRESSIONS) or criteria:
             return self._delete_matching(ids, *criteria)
         checked = sorted(set(self._aggregate.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
-        statement, deleted = delete_sql.DELETE_UNDELIVERED[not self._is_single_server()], 0
+        statement = delete_sql.DELETE_UNDELIVERED[not self._is_single_server()]
+        deleted = 0
         # Another transaction may change a delivery before this call has locked it. The affected messages are tried
         # again in the next iteration.
         for _ in range(3):
@@ -511,7 +511,8 @@ class MessageRepository(DeliveryQueue):
 
     def _delete_matching(self, *criteria: Any) -> int:
         """Delete the messages that match `criteria` in batches, fetching only their ids."""
-        listing, deleted = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS), 0
+        listing = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS)
+        deleted = 0
         place: KeysetPosition | None = None
         while True:
             rows = self._transaction.fetch_all(*listing.page(place, MAX_ROWS))

@@ -95,7 +95,8 @@ class ModelRepository(Generic[M]):
         faster. Loader options, SQL expression values and related objects require a Session only for the call that uses
         them.
         """
-        session, calls_by_reason = self._transaction.session, dict[str, dict[str, None]]()
+        session = self._transaction.session
+        calls_by_reason = dict[str, dict[str, None]]()
         mapper = self._model.mapper
         for call in ALL_CALLS:
             reasons = [
@@ -159,7 +160,8 @@ class ModelRepository(Generic[M]):
         The call takes one statement, plus one for each relationship in `load`.
         Pass a composite key as a tuple. Keys that do not exist are omitted.
         """
-        model, given = self._model, validation.many("keys", keys)
+        model = self._model
+        given = validation.many("keys", keys)
         is_composite = len(model.keys) > 1
         whole: builtins.list[Any] = [
             key if is_composite and issubclass(key.__class__, tuple) else (key,) for key in given
@@ -361,7 +363,8 @@ class ModelRepository(Generic[M]):
         Raises:
             AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
-        model, objects = self._model, objects_of(self._model)
+        model = self._model
+        objects = objects_of(self._model)
         _require_criteria("update_many", criteria)
         assigned = objects.assignments(values)
         expressions = {name: value for name, value in assigned.items() if is_sql(value.__class__)}
@@ -432,7 +435,8 @@ class ModelRepository(Generic[M]):
         if self._ignores_listeners:
             return False
         transaction = self._transaction
-        allowlist, sessions = allowlist_of(self._model), transaction.pool.sessions
+        allowlist = allowlist_of(self._model)
+        sessions = transaction.pool.sessions
         return (  # `any` saves the calls to `blocks` if there are no listeners.
             (any(allowlist.by_call[call]) and allowlist.blocks(call, self._model.mapper))
             or (any(sessions.by_call[call]) and sessions.blocks(call, self._model.mapper))
@@ -484,7 +488,8 @@ class ModelRepository(Generic[M]):
         return entities[0] if entities else None
 
     def _named(self, name: str, load: Load, **others: str) -> M:
-        model, related = self._model, self._checked(load)
+        model = self._model
+        related = self._checked(load)
         statement, values = model.named(name, **others)
         if self._needs_session(READS, related):
             entity = self._only([getattr(model.model, key) == values[key] for key in values], related, False)
@@ -554,7 +559,8 @@ class ModelRepository(Generic[M]):
 
         Returns the objects, their `__dict__`s, and whether they can be written without a Session.
         """
-        objects, listed = objects_of(self._model), validation.many("entities", entities)
+        objects = objects_of(self._model)
+        listed = validation.many("entities", entities)
         held = objects.checked(listed)
         has_plain_values = allowlist_of(self._model).allows_values(held)
         if not has_plain_values:
@@ -727,7 +733,8 @@ class ModelRepository(Generic[M]):
                 for numbers in groups:
                     changes = {n: renewed[n] | rows[n] for n in numbers if n in differing}
                     if changes:
-                        listed, sent = [*changes], [*changes.values()]
+                        listed = [*changes]
+                        sent = [*changes.values()]
                         replace = objects.sql.replace(sent, by, [differing[number] for number in changes])
                         stored |= {listed[row[-1]]: row[:-1] for row in self._write(replace, sent)}
             if len(stored) == len(rows):
@@ -769,7 +776,8 @@ class ModelRepository(Generic[M]):
     def _take(
         self, entities: builtins.list[M], rows: builtins.list[Row], originals: Originals, *, is_added: bool = False
     ) -> builtins.list[M]:
-        objects, writes = objects_of(self._model), self._transaction.writes
+        objects = objects_of(self._model)
+        writes = self._transaction.writes
         for entity, row in zip(entities, self._model.read(rows), strict=True):
             objects.take(entity, row, writes, originals, is_added=is_added)
         return entities
@@ -780,7 +788,8 @@ class ModelRepository(Generic[M]):
         Raises:
             ConflictError: Another transaction has changed the object's data.
         """
-        name, version = self._model.name, objects_of(model_of(type(stored))).columns.version
+        name = self._model.name
+        version = objects_of(model_of(type(stored))).columns.version
         described = f"the {name} {self._model.describe_key(key)}"
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:

@@ -108,7 +108,8 @@ class NodeRepository(ModelRepository[NodeT]):
 
     def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
-        objects, given = objects_of(self._model), None if by is None else attribute_list(by)
+        objects = objects_of(self._model)
+        given = None if by is None else attribute_list(by)
         keys = tuple(dict.fromkeys(objects.columns.names_of(given or ())))
         if "name" not in keys or not self._model.columns.keys() - {"id", "mesh_id"} >= {*keys}:
             return objects.columns.unique(given)
@@ -342,7 +343,8 @@ def _has_id(node: object) -> bool:
 
 def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
     of_states = AGGREGATES["node_states"]
-    start, width = len(model.selected.selected_columns), len(of_states.names)
+    start = len(model.selected.selected_columns)
+    width = len(of_states.names)
     state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
     # In text format, psycopg has already decoded the JSON.
     load = of_states.load.many if model.is_binary else of_states.load.many_of_values
