@@ -94,9 +94,9 @@ def nodes(uow: UnitOfWork) -> None:
 
 def routes(uow: UnitOfWork) -> None:
     """Demonstrate `uow.routes`."""
-    a, b, c = (each.id for each in uow.nodes.page(limit=3).items)
+    a, b, c = (peer.id for peer in uow.nodes.page(limit=3).items)
     route = uow.routes.add(Route(source_node_id=a, target_node_id=b, cost=10))
-    uow.routes.add_many(Route(source_node_id=each, target_node_id=c) for each in (a, b))
+    uow.routes.add_many(Route(source_node_id=endpoint, target_node_id=c) for endpoint in (a, b))
     route = uow.routes.put(Route(id=route.id, source_node_id=a, target_node_id=b, cost=20))
     (route,) = uow.routes.put_many([route])
     route = uow.routes.get(route.id)
@@ -122,9 +122,9 @@ def node_states(uow: UnitOfWork) -> None:
     """Demonstrate `uow.node_states`."""
     node, *others = uow.nodes.page(limit=3).items
     uow.node_states.put(node.id, {"load": 0.3, "version": "1.4"})
-    uow.node_states.put_many({each.id: {"load": 0.1} for each in others})
+    uow.node_states.put_many({peer.id: {"load": 0.1} for peer in others})
     uow.node_states.merge(node.id, {"load": 0.4})  # Records a heartbeat and keeps the "version" key.
-    uow.node_states.merge_many({each.id: {"load": 0.2} for each in others})
+    uow.node_states.merge_many({peer.id: {"load": 0.2} for peer in others})
     print(uow.node_states.get(node.id).state)
     print(uow.node_states.get_many([node.id, "gw-2"]))
     assert uow.node_states.find("nobody") is None
@@ -155,9 +155,9 @@ def messages(uow: UnitOfWork) -> None:
     uow.messages.ack(deliveries[0].receipt, receiver="gw-2", result=b"done")
     uow.messages.nack(deliveries[1].receipt, receiver="gw-2", delay=10)
     uow.messages.bury(deliveries[2], "unreadable")
-    print({each.receiver: each.state for each in uow.messages.results("reboot-7").items})
+    print({result.receiver: result.state for result in uow.messages.results("reboot-7").items})
     print(uow.messages.deliveries("gw-2", state="due").items)
-    print([each.reason for each in uow.messages.dead("gw-2").items])
+    print([letter.reason for letter in uow.messages.dead("gw-2").items])
     print(uow.messages.backlog("gw-2").oldest_due)
     uow.messages.redrive("gw-2")
     uow.messages.cancel("gw-2", ["m-7", "m-8"])
@@ -359,7 +359,7 @@ def migrations(storage: MeshStorage, url: str) -> None:
 def cached(storage: MeshStorage, redis_url: str) -> None:
     """Demonstrate cached reads through Redis."""
     with storage.begin() as uow:
-        a, b = (each.id for each in uow.nodes.page(limit=2).items)
+        a, b = (peer.id for peer in uow.nodes.page(limit=2).items)
         mesh = uow.meshes.add(Mesh(name="plant"))
         route = uow.routes.add(Route(source_node_id=a, target_node_id=b))
         uow.runtime_config.put("gossip.fanout", 3)

@@ -289,7 +289,7 @@ _WORKER_FAILED = (
 )
 
 
-def prepared_in_vain(error: MeshStorageError) -> bool:
+def is_stale_prepared_statement(error: MeshStorageError) -> bool:
     """Return whether an error means that a prepared statement is missing on the server or is outdated."""
     return error.sqlstate in _PREPARED_ELSEWHERE or (
         isinstance(error, UnavailableError) and error.sqlstate == _RESULT_TYPE_CHANGED[0]
@@ -338,16 +338,16 @@ def connection_refused(error: Exception) -> tuple[MeshStorageError, Exception | 
     original error does not become its context.
     """
     original = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) else error
-    for each in (error, original):
+    for exception in (error, original):
         # Clear the traceback frames, which hold the half-open connection in a reference cycle. The connection's socket
         # would otherwise stay open until the next garbage collection.
-        traceback.clear_frames(each.__traceback__ if each else None)
+        traceback.clear_frames(exception.__traceback__ if exception else None)
     return translate(error), copy.copy(original) if isinstance(original, psycopg.Error) else None
 
 
 def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     sqlstate = error.sqlstate
-    (_, constraint) = _named(error)
+    (_, constraint) = _get_table_and_constraint(error)
     if sqlstate is None:
         if isinstance(error, psycopg.OperationalError):
             return UnavailableError(_unavailable(error))
@@ -377,7 +377,7 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     if (sqlstate, error.diag.source_function) in _WRAPAROUND:
         kind = UnavailableError
         advice = f"The server refuses writes, to protect itself from wraparound: {FREEZE}."
-    message = f"{advice} PostgreSQL reports {_reported(error)!r} (SQLSTATE {sqlstate}"
+    message = f"{advice} PostgreSQL reports {_redact_message(error)!r} (SQLSTATE {sqlstate}"
     message += (f", constraint {constraint})" if constraint else ")") + waited_for(error)
     if sqlstate in _PREPARED_ELSEWHERE:
         message += "; if a pooler in transaction mode is in use, set transaction_pooling"
@@ -398,7 +398,7 @@ def _find_advice(error: psycopg.Error, sqlstate: str) -> str | None:
     return _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate)
 
 
-def _reported(error: psycopg.Error) -> str | None:
+def _redact_message(error: psycopg.Error) -> str | None:
     """Return the server's message. In a data exception, the quoted value is masked because it may be a secret."""
     message = error.diag.message_primary
     return QUOTED.sub('"..."', message) if message and (error.sqlstate or "").startswith("22") else message
@@ -413,7 +413,7 @@ def _describe_key(error: psycopg.Error) -> str | None:
     """
     from mesh_storage.models.base import attribute_of, is_library_table
 
-    table = _named(error)[0]
+    table = _get_table_and_constraint(error)[0]
     detail = error.diag.message_detail or ""
     if table is None:
         return None
@@ -441,13 +441,13 @@ def _field(error: psycopg.Error) -> str | None:
     """
     from mesh_storage.models.base import attribute_of
 
-    (table, constraint) = _named(error)
+    (table, constraint) = _get_table_and_constraint(error)
     column = error.diag.column_name
     column = column or (constraint and constraint.removeprefix(f"{table}_").removesuffix("_check"))
     return table and column and (attribute_of(table, column) or column)
 
 
-def _named(error: psycopg.Error) -> tuple[str | None, str | None]:
+def _get_table_and_constraint(error: psycopg.Error) -> tuple[str | None, str | None]:
     """Return the table name and the constraint name from a server error.
 
     If the table is a Citus shard of a mapped table, the shard ID suffix is removed from both names.

@@ -158,9 +158,10 @@ class Health:
                 f"Citus workers are not responding: {', '.join(self.silent_workers)}; restart or replace them"
             )
         if self.changed_collations:
-            refresh = (f"ALTER {each} REFRESH" for each in self.changed_collations)
+            refresh = (f"ALTER {collation} REFRESH" for collation in self.changed_collations)
             statements = (
-                f"{each} COLLATION VERSION" if " DATABASE " in each else f"{each} VERSION" for each in refresh
+                f"{command} COLLATION VERSION" if " DATABASE " in command else f"{command} VERSION"
+                for command in refresh
             )
             advice.append(
                 "the server's collation has changed since indexes were built (for example after an image update), so "

@@ -37,7 +37,7 @@ class Maintained:
         return Maintained(self.expired + other.expired, self.changes + other.changes, self.messages + other.messages)
 
 
-def _expired(model: type[Base]) -> str:
+def _build_expiry_sql(model: type[Base]) -> str:
     # Locked rows are skipped, because another process is updating or deleting them.
     table = table_of(model).name
     return f"""
@@ -53,7 +53,7 @@ def _expired(model: type[Base]) -> str:
 # row in `mesh_changes_epoch` is locked first, so that only one process at a time deletes entries.
 OUTDATED = Statement(
     f"""
-    WITH states AS ({_expired(StateEntry)}), settings AS ({_expired(ConfigEntry)}),
+    WITH states AS ({_build_expiry_sql(StateEntry)}), settings AS ({_build_expiry_sql(ConfigEntry)}),
     mine AS MATERIALIZED (SELECT id FROM mesh_changes_epoch FOR UPDATE SKIP LOCKED),
     oldest AS MATERIALIZED (
         SELECT xid, number, changed_at FROM mesh_changes

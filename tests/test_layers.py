@@ -33,7 +33,7 @@ _BOTH_APIS = {
 }
 EXCEPTIONS = {
     **{(f"{api}.{a}", f"{api}.{b}"): reason for api in ("aio", "sync") for (a, b), reason in _BOTH_APIS.items()},
-    ("aio.open_and_backup", "aio.storage"): "`AsyncMeshStorage.open` returns an awaitable that yields the storage",
+    ("aio.blocking_calls", "aio.storage"): "`AsyncMeshStorage.open` returns an awaitable that yields the storage",
     ("models.inspection", "models.base"): "`Base` calls these functions, and they take its subclasses as arguments",
     ("errors", "models.base"): "a translated database error names the mapped attribute, which is looked up on failure",
     ("postgres.connect.target", "embedded.server"): "a connection target holds the bundled server that it started",

@@ -21,7 +21,7 @@ def wrong_tickets(tickets: Iterable[Ticket]) -> list[str]:
     """Describe ticket numbers that are missing, duplicated, or inconsistent with the order of the requests."""
     found: list[str] = []
     latest_asked_at = 0.0
-    for expected, ticket in enumerate(sorted(tickets, key=lambda each: each.number), 1):
+    for expected, ticket in enumerate(sorted(tickets, key=lambda ticket: ticket.number), 1):
         if ticket.number != expected:
             return [*found, f"number {expected} is missing, or the one before it was given twice"]
         latest_asked_at = max(latest_asked_at, ticket.asked_at)
@@ -37,7 +37,7 @@ def wrong_logs(folders: Iterable[Path]) -> list[str]:
     for folder in folders:
         with MeshStorage.open(f"embedded:{folder}") as storage, storage.unit_of_work(read_only=True) as uow:
             log = uow.consensus_log
-            found += [f"{folder.name}: {each}" for each in log.verify()]
+            found += [f"{folder.name}: {problem}" for problem in log.verify()]
             for entry in log.range(1, log.hard_state().commit_index):
                 here = (entry.term, entry.entry)
                 if committed.setdefault(entry.index, here) != here:

@@ -45,8 +45,8 @@ class Play:
         self._kill("processes", self._leader)
         end = clock() + seconds
         await asyncio.gather(*(self._draw_until(end, queue) for queue in range(_CONCURRENT_CLIENTS)))
-        for each in servers:
-            each.cancel()
+        for server in servers:
+            server.cancel()
         await asyncio.wait(servers)
 
     async def _keep(self, port: int) -> None:

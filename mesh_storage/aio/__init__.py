@@ -8,6 +8,7 @@ from importlib.util import find_spec
 if find_spec("greenlet") is None:
     raise ImportError("mesh_storage.aio needs greenlet: install mesh-storage[async]")
 
+from mesh_storage.aio.blocking_calls import AsyncOpening
 from mesh_storage.aio.cache.repositories import (
     AsyncCached,
     AsyncCachedMeshes,
@@ -20,7 +21,6 @@ from mesh_storage.aio.cache.repositories import (
 from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
-from mesh_storage.aio.open_and_backup import AsyncOpening
 from mesh_storage.aio.repositories import (
     AsyncChangeRepository,
     AsyncConsensusLogRepository,

@@ -23,7 +23,7 @@ def check_work(field: str, function: object) -> None:
 def check_handler(handle: Callable[..., object]) -> None:
     """Check that the handler is a coroutine function (possibly decorated) before any delivery is claimed."""
     check_work("handle", handle)
-    if not any(is_function(inspect.iscoroutinefunction, each) for each in (handle, inspect.unwrap(handle))):
+    if not any(is_function(inspect.iscoroutinefunction, candidate) for candidate in (handle, inspect.unwrap(handle))):
         raise InvalidInputError("handle must be a coroutine function (async def)", field="handle")
     check_arguments("handle", handle, "uow", "delivery")
 

@@ -166,7 +166,7 @@ async def together(
     return result, rest
 
 
-class AsyncTurn:
+class AsyncWakeup:
     """A one-shot signal that one task waits for and another task sends."""
 
     _is_given = False

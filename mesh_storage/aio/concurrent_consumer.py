@@ -53,7 +53,7 @@ class AsyncConcurrentConsumer(AsyncConsumer):
     async def _fill(self) -> None:
         """Claim and start deliveries up to the concurrency limit, then wait until it is time to claim again."""
         self._has_room.clear()
-        for ended in [each for each in self._running if each.done()]:
+        for ended in [task for task in self._running if task.done()]:
             self._running.remove(ended)
             # This re-raises any `BaseException` from a handler that is not an `Exception`, which stops the worker.
             ended.result()

@@ -19,9 +19,11 @@ from mesh_storage.schema.deploy import locate
 
 async def check_health(pool: AsyncPool, replicas: list[AsyncReplica]) -> Health:
     """Query the primary and each replica, with a timeout of `health.TIMEOUT_S`, and return the combined result."""
-    calls = [partial(each.check, health.TIMEOUT_S) for each in replicas]
+    calls = [partial(replica.check, health.TIMEOUT_S) for replica in replicas]
     (facts, primary), results = await together(partial(_query_primary, pool, with_position=bool(replicas)), calls)
-    checked = [health.of_replica(each.address, result, primary) for each, result in zip(replicas, results, strict=True)]
+    checked = [
+        health.of_replica(replica.address, result, primary) for replica, result in zip(replicas, results, strict=True)
+    ]
     return replace(facts, replicas=tuple(checked))
 
 

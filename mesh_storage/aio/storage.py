@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
+from mesh_storage.aio.blocking_calls import AsyncOpening, lazy_class, open_storage, run_with_progress
 from mesh_storage.aio.callbacks import call_work, check_handler, check_work
 from mesh_storage.aio.concurrency import call_blocking, run_to_end
 from mesh_storage.aio.concurrent_consumer import AsyncConcurrentConsumer
@@ -21,7 +22,6 @@ from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.health import check_health
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
-from mesh_storage.aio.open_and_backup import AsyncOpening, lazy_class, open_storage, run_with_progress
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
 from mesh_storage.aio.task_loop import AsyncTaskLoop
@@ -39,7 +39,7 @@ from mesh_storage.postgres.connect.conninfo import login
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction.options import DEFAULT_OPTIONS, Durability, Isolation, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
@@ -480,7 +480,7 @@ class AsyncMeshStorage(AsyncStorageView):
         from mesh_storage.aio.cache.repositories import AsyncCached
 
         cache = AsyncCached(AsyncReader(self, self._pool, redis_url, max_age=max_age, poll=poll))
-        self._caches = [*(each for each in self._caches if not each.closed), cache]
+        self._caches = [*(cache for cache in self._caches if not cache.closed), cache]
         return cache
 
     async def consume(
@@ -718,7 +718,7 @@ class AsyncMeshStorage(AsyncStorageView):
         """Return the context manager for a unit of work. Default options skip validation."""
         is_usual = isolation is None and timeout is None and lease is None and position is False
         if is_usual and durability == "strict" and type(read_only) is bool:
-            options = USUAL[read_only]
+            options = DEFAULT_OPTIONS[read_only]
         else:
             if lease is not None and not hasattr(lease, "fence"):
                 raise InvalidInputError(f"lease must be a lease, not {type(lease).__name__}", field="lease")

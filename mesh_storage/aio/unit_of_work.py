@@ -31,7 +31,7 @@ from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.model_info import M, ModelInfo, model_of
 from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ _REPOSITORIES: dict[type, type[AsyncModelRepository[Any]]] = {
 }
 
 
-def repository_class(model: Model[Any]) -> type[AsyncModelRepository[Any]]:
+def repository_class(model: ModelInfo[Any]) -> type[AsyncModelRepository[Any]]:
     """Return the class of the repository that `repository` returns for a model."""
     return _REPOSITORIES.get(model.mapper.base_mapper.class_, AsyncModelRepository)
 

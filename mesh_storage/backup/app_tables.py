@@ -53,7 +53,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> AppT
         name if schema == location.namespace and "." not in name else f"{schema}.{name}": (schema, name)
         for schema, name in oids
     }
-    if unsupported := catalog.odd_kinds(connection, [*oids.values()]):
+    if unsupported := catalog.unsupported_relations(connection, [*oids.values()]):
         raise _invalid_tables_error(f"only ordinary tables can be backed up, not {unsupported}")
     needed = table_prerequisites.find(connection, location.tables.values(), oids.values())
     if grants := column(connection, _MISSING_GRANTS, [*oids.values(), *needed.sequences.values()]):
@@ -110,9 +110,9 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
 
 def advance_sequences(connection: Driver, manifest: Manifest) -> None:
     """Advance each application sequence to its value in the backup, unless the sequence is already past that value."""
-    for each in manifest.own.sequences if manifest.own else ():
-        name = quoted(*each.name)
-        value(connection, _ADVANCE.format(name), name, each.last, each.given, name)
+    for sequence in manifest.own.sequences if manifest.own else ():
+        name = quoted(*sequence.name)
+        value(connection, _ADVANCE.format(name), name, sequence.last, sequence.given, name)
 
 
 def is_version(name: Name) -> bool:

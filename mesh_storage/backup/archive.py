@@ -208,7 +208,7 @@ class _Script:
                 name = _CONSTRAINT.search(entry)
                 if error.sqlstate not in _NO_TABLE or name is None:
                     raise
-                missing.append(_unquoted(name[1]))
+                missing.append(_unquote(name[1]))
             self._note_built()
         if missing:
             logger.warning(
@@ -250,8 +250,8 @@ class _Script:
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
         table = header[1]
-        namespace, name = map(_unquoted, _PART_OF_NAME.findall(table))
-        columns = self.columns[namespace, name] = [_unquoted(each) for each in _NAME.findall(header[2])]
+        namespace, name = map(_unquote, _PART_OF_NAME.findall(table))
+        columns = self.columns[namespace, name] = [_unquote(identifier) for identifier in _NAME.findall(header[2])]
         blocks = _blocks_of_rows(script)
         if table in self._to_refill:
             target_name = self._to_refill[table]
@@ -263,7 +263,7 @@ class _Script:
             return
         cursor = self._connection.cursor()
         with (
-            overwriting.fitting(table.decode()),
+            overwriting.redact_data_errors(table.decode()),
             translate_missing_prerequisites(),
             cursor,
             cursor.copy(statement) as copy,
@@ -297,6 +297,6 @@ def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
     raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 
-def _unquoted(name: bytes) -> str:
+def _unquote(name: bytes) -> str:
     text = name.decode()
     return text[1:-1].replace('""', '"') if text.startswith('"') else text

@@ -150,14 +150,14 @@ def copied(connection: Driver, oids: Mapping[str, int], expected: Mapping[str, i
     return ask
 
 
-def odd_kinds(connection: Driver, oids: list[int]) -> str:
+def unsupported_relations(connection: Driver, oids: list[int]) -> str:
     """Return a comma-separated list of the relations that are not ordinary tables, each with its kind."""
     return ", ".join(f"{name} ({kind})" for name, kind in rows(connection, _KINDS, oids))
 
 
 def check_kinds(connection: Driver, oids: list[int]) -> None:
     """Raise an error if any relation is not an ordinary table, because only ordinary tables can be backed up."""
-    if unsupported := odd_kinds(connection, oids):
+    if unsupported := unsupported_relations(connection, oids):
         raise SchemaMismatchError(
             f"these are not ordinary tables: {unsupported}; they can be neither backed up nor restored"
         )

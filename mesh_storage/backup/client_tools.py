@@ -177,7 +177,7 @@ def _parameters(connection: Driver) -> tuple[dict[str, str], list[str], list[str
 
 def run(arguments: Sequence[str | Path], *, environment: dict[str, str], path: Path, tick: Callable[[], None]) -> None:
     """Run a client tool that writes to `path`, and call `tick` periodically. If `tick` raises, terminate the tool."""
-    with _started(arguments, path=path, environment=environment, stdout=subprocess.DEVNULL) as process:
+    with _start_process(arguments, path=path, environment=environment, stdout=subprocess.DEVNULL) as process:
         while True:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_TICK_S)
@@ -191,7 +191,7 @@ def output(
 ) -> Generator[IO[bytes]]:
     """Yield the stdout of a client tool that reads `path`. The exit status is checked at the end of the block."""
     environment = environment or for_programs() | {"LC_ALL": "C"}
-    with _started(arguments, path=path, environment=environment, stdout=subprocess.PIPE) as process:
+    with _start_process(arguments, path=path, environment=environment, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None, "stdout is a pipe"
         if sys.platform == "linux":
             # A larger pipe lets the tool keep writing while its output is processed. If a per-user limit prevents
@@ -203,7 +203,7 @@ def output(
 
 
 @contextmanager
-def _started(
+def _start_process(
     arguments: Sequence[str | Path], *, path: Path, environment: dict[str, str], stdout: int
 ) -> Generator[subprocess.Popen[bytes]]:
     # stderr goes to a file, since an unread pipe could fill up and block the tool. The tool inherits Python's setting

@@ -108,12 +108,12 @@ def _try(connection: Driver, order: Sequence[str], end: float) -> str | None:
 
 def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
     """Lock all tables without waiting. Return the first table that could not be locked, or None on success."""
-    each = None
+    table = None
     with suppress(*IN_USE), connection.transaction():
-        for each in tables:
-            _lock(connection, each, _EXCLUSIVE, 0)
+        for table in tables:
+            _lock(connection, table, _EXCLUSIVE, 0)
         return None
-    return each
+    return table
 
 
 def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:

@@ -40,10 +40,10 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
     oids = list(location.tables.values())
     lock_timeout: str = value(connection, "SHOW lock_timeout")
     compatibility.rename_version_table(session, location)
-    before = _granted(connection, oids)
+    before = _read_grants(connection, oids)
     # Record the objects that depend on the tables, to detect later whether the migration dropped any of them. Skip this
     # check for a schema older than the head revision, because an upgrade may drop library objects on purpose.
-    attached = _attached(connection, oids) if location.revision == schema.head() else set[str]()
+    attached = _find_dependents(connection, oids) if location.revision == schema.head() else set[str]()
     try:
         with catalog.searching(connection, quoted(location.namespace)):
             migrate(session, revision)
@@ -57,8 +57,8 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
             "and recreate it after the restore",
             sqlstate=refusal.sqlstate,
         ) from error
-    lost = before - _granted(connection, oids)
-    gone = attached - _attached(connection, oids)
+    lost = before - _read_grants(connection, oids)
+    gone = attached - _find_dependents(connection, oids)
     if lost or gone:
         again, attached_again = _at_head(session, connection, location)
         if again == before:
@@ -95,16 +95,16 @@ def _at_head(session: sqlalchemy.Connection, connection: Driver, location: Locat
         with catalog.searching(connection, quoted(location.namespace)):
             migrate(session, schema.head())
         oids = [oid for table, oid in catalog.locate(connection).tables.items() if table in location.tables]
-        return _granted(connection, oids), _attached(connection, oids)
+        return _read_grants(connection, oids), _find_dependents(connection, oids)
     finally:
         connection.execute("ROLLBACK TO older")
 
 
-def _granted(connection: Driver, oids: list[int]) -> set[str]:
+def _read_grants(connection: Driver, oids: list[int]) -> set[str]:
     return {*column(connection, _GRANTED, oids=oids)}
 
 
-def _attached(connection: Driver, oids: list[int]) -> set[str]:
+def _find_dependents(connection: Driver, oids: list[int]) -> set[str]:
     """Return all objects, library or user-defined, that would be dropped together with the tables."""
     return {*column(connection, _ATTACHED, oids=oids)}
 

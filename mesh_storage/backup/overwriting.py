@@ -57,7 +57,7 @@ def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
     """Lock the tables and all related tables that the restore changes, so that units of work wait for the restore."""
     if existing.oids:
         log = [quoted(existing.location.namespace, table) for table in table_names.LOG_TABLES]
-        locked = _qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
+        locked = _query_qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
         locks.take(existing.connection, connect, [table for (table,) in locked])
 
 
@@ -89,7 +89,7 @@ def empty(existing: Existing) -> _Dropped:
 
 
 @contextmanager
-def filling(existing: Existing, foreign_keys: _Dropped, report: Report) -> Generator[None]:
+def prepare_for_load(existing: Existing, foreign_keys: _Dropped, report: Report) -> Generator[None]:
     """Prepare the emptied tables for loading. After the block, recreate the dropped objects and `foreign_keys`."""
     connection = existing.connection
     oids = existing.oids
@@ -171,7 +171,7 @@ def check_columns(connection: Driver, table: str, backed_up: Sequence[str]) -> N
 
 
 @contextmanager
-def fitting(table: str) -> Generator[None]:
+def redact_data_errors(table: str) -> Generator[None]:
     """Report a data error during the load by table name only, because the server's message may quote stored values."""
     try:
         yield
@@ -197,7 +197,7 @@ def _incompatible_rows_error(error: psycopg.Error) -> ConflictError:
 
 
 def _drop(connection: Driver, query: str, **oids: list[int]) -> _Dropped:
-    objects = _qualified(connection, query, **oids)
+    objects = _query_qualified(connection, query, **oids)
     execute(connection, *(drop for _, drop, _ in objects))
     return [(name, create) for name, _, create in objects]
 
@@ -205,13 +205,13 @@ def _drop(connection: Driver, query: str, **oids: list[int]) -> _Dropped:
 @contextmanager
 def _triggers_off(existing: Existing) -> Generator[None]:
     """Disable all non-internal triggers on the tables during the block, so that the rows are restored unchanged."""
-    triggers = _qualified(existing.connection, _TRIGGERS, oids=existing.oids)
+    triggers = _query_qualified(existing.connection, _TRIGGERS, oids=existing.oids)
     execute(existing.connection, *(disable for disable, _ in triggers))
     yield
     execute(existing.connection, *(enable for _, enable in triggers))
 
 
-def _qualified(connection: Driver, query: str, **parameters: object) -> list[Any]:
+def _query_qualified(connection: Driver, query: str, **parameters: object) -> list[Any]:
     """Run a catalog query with an empty `search_path`, so that all names in the results are schema-qualified."""
     with catalog.searching(connection, ""):
         return rows(connection, query, **parameters)
@@ -219,7 +219,7 @@ def _qualified(connection: Driver, query: str, **parameters: object) -> list[Any
 
 def advance_sequences(connection: Driver, names: Iterable[Name]) -> None:
     """Advance the tables' sequences past the restored values. A rollback does not undo `setval`."""
-    for (statement,) in _qualified(connection, _SEQUENCES, tables=[quoted(*name) for name in names]):
+    for (statement,) in _query_qualified(connection, _SEQUENCES, tables=[quoted(*name) for name in names]):
         execute(connection, statement)
 
 

@@ -120,13 +120,13 @@ def restore_checked(
 ) -> None:
     if not overwrite:  # Fail early on non-empty tables, before taking locks that block other sessions.
         with catalog.transaction(server) as (_, connection):
-            overwriting.check(_existing(connection, manifest), overwrite=False)
+            overwriting.check(_inspect_target(connection, manifest), overwrite=False)
     with runner.migration_lock(server.connect), catalog.transaction(server) as (session, connection):
         distribution.check_on_one_server(connection)
         tools = client_tools.find(max(manifest.tool_major, client_tools.server_major(connection)))
-        overwriting.lock(_existing(connection, manifest), server.connect)
+        overwriting.lock(_inspect_target(connection, manifest), server.connect)
         # Look up the tables again, now that no other session can change them.
-        existing = _existing(connection, manifest)
+        existing = _inspect_target(connection, manifest)
         if existing.location.namespace != manifest.namespace:
             raise ConfigurationError(
                 f"the tables of the backup are in schema {manifest.namespace}, but the connection selects "
@@ -148,7 +148,7 @@ def restore_checked(
         existing = replace(existing, location=location)
         selection = _select(existing, manifest)
         rows(connection, _PARALLEL, jobs=jobs)
-        with overwriting.filling(existing, foreign_keys, report):
+        with overwriting.prepare_for_load(existing, foreign_keys, report):
             loaded = archive.load(connection, tools.directory / "pg_restore", source / DUMP, selection, report)
         loaded.add_foreign_keys()
         _complete(session, existing, manifest)
@@ -160,7 +160,7 @@ def restore_checked(
         schema.upgrade_server(server)
 
 
-def _existing(connection: Driver, manifest: Manifest) -> overwriting.Existing:
+def _inspect_target(connection: Driver, manifest: Manifest) -> overwriting.Existing:
     other_tables = app_tables.existing(connection, manifest) | newer_tables.existing(connection, manifest)
     return overwriting.Existing(connection, catalog.locate(connection), other_tables)
 
@@ -186,7 +186,7 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
         )
     to_refill = {name: (name[0], target_names[table]) for table, name in manifest.ours.items() if table in target_names}
     to_refill |= {name: name for name in existing.app_owned}
-    sequences = [each.name for each in manifest.own.sequences] if manifest.own else []
+    sequences = [sequence.name for sequence in manifest.own.sequences] if manifest.own else []
     new_sequences = [name for name in sequences if not oid_of(connection, quoted(*name))]
     to_create = [name for name in (*manifest.ours.values(), *manifest.own_tables.values()) if name not in to_refill]
     if to_create or new_sequences:

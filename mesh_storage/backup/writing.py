@@ -157,7 +157,7 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
             with client_tools.output(command, path=directory, environment=environment) as output:
                 return output.read()
 
-        selecting = _selecting(connection, location, service)
+        selecting = _build_selection_options(connection, location, service)
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
         manifest = catalog.describe(connection, location, _names(location, service), [*oids.values()], tools.version)
         if named:
@@ -188,7 +188,7 @@ def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, Ap
     return newer_tables.include(connection, location, service.oids.values()), service
 
 
-def _selecting(connection: Driver, location: Location, service: AppTables) -> list[str]:
+def _build_selection_options(connection: Driver, location: Location, service: AppTables) -> list[str]:
     """Return the pg_dump options that select the tables and the sequence definitions, without sequence values."""
     sequences = [quoted(*name) for name in service.needed.sequences]
     tables = [quoted(*name) for name in _names(location, service).values()]

@@ -6,7 +6,14 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from mesh_storage.batching.operation import MAX_VALUE_SIZE, Batch, Binding, Operation, encode_valid, sorted_columns
+from mesh_storage.batching.operation import (
+    MAX_VALUE_SIZE,
+    BatchStatement,
+    Binding,
+    Operation,
+    encode_valid,
+    sorted_columns,
+)
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.messaging import receipts
 from mesh_storage.messaging.sql import settle as settle_sql
@@ -31,7 +38,7 @@ class _Claim(Operation):
     weight = 4
     waits_for_rows = False
 
-    def batch(self, items: list[Row]) -> Batch | None:
+    def batch(self, items: list[Row]) -> BatchStatement | None:
         terms: dict[str, tuple[timedelta, int]] = {}
         counts: dict[str, int] = {}
         shares: list[tuple[str, int, int] | None] = []
@@ -61,7 +68,7 @@ class _Claim(Operation):
 
         leases, attempts = zip(*terms.values(), strict=True)
         parameters = {"receiver": [*counts], "count": [*counts.values()], "lease": [*leases], "attempts": [*attempts]}
-        return Batch(CLAIM_EACH, {**parameters, "largest": MAX_VALUE_SIZE}, split)
+        return BatchStatement(CLAIM_EACH, {**parameters, "largest": MAX_VALUE_SIZE}, split)
 
     def result(self, item: Row, row: Row) -> list[Delivery]:  # noqa: ARG002 - the signature of `Operation`
         return [*map(read_delivery, row)]
@@ -69,7 +76,7 @@ class _Claim(Operation):
     def find_shard(self, item: Row, shard_map: ShardMap) -> Shard:
         return shard_map.receivers.find(item[0])
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         return batch.on_worker(worker_calls.CLAIM, "receiver")
 
 
@@ -80,7 +87,7 @@ class _Ack(Operation):
     writes = is_sharded = drains_queue = True
     weight = 4
 
-    def batch(self, items: list[Row]) -> Batch | None:
+    def batch(self, items: list[Row]) -> BatchStatement | None:
         leases: dict[Row, Row] = {}
         keys_by_call: list[list[Row]] = []
         for item in items:
@@ -104,7 +111,7 @@ class _Ack(Operation):
         receivers, ids, tokens, results = map(list[Any], zip(*sorted(leases.values()), strict=True))
         contents = [] if results.count(None) == len(results) else results
         parameters = {"receiver": receivers, "message_id": ids, "token": tokens, "content": contents}
-        return Batch(ACK_EACH, parameters, split, needs_transaction=True, follow_up=_unblock_keys)
+        return BatchStatement(ACK_EACH, parameters, split, needs_transaction=True, follow_up=_unblock_keys)
 
     def result(self, item: Row, row: Row) -> bool:  # noqa: ARG002 - the signature of `Operation`
         return True
@@ -114,7 +121,7 @@ class _Ack(Operation):
         leases = [*_leases_of(item[0], None, None)]
         return shard_map.receivers.find(leases[0][0]) if len(leases) == 1 else None
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         batch = batch.on_worker(worker_calls.ACK, "receiver")
         if not batch.parameters["content"]:
             return batch

@@ -10,7 +10,7 @@ from typing import Any
 
 from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
-    Batch,
+    BatchStatement,
     Binding,
     Operation,
     encode_valid,
@@ -41,23 +41,23 @@ class _Upsert(Operation):
         self._entries = entries
         self._statement = statement
 
-    def batch(self, items: list[Item]) -> Batch | None:
+    def batch(self, items: list[Item]) -> BatchStatement | None:
         encoded = [
-            each if each is not None and len(each[1]) <= MAX_VALUE_SIZE else None
-            for each in encode_valid(items, self._encode)
+            entry if entry is not None and len(entry[1]) <= MAX_VALUE_SIZE else None
+            for entry in encode_valid(items, self._encode)
         ]
-        valid = [each for each in encoded if each is not None]
+        valid = [entry for entry in encoded if entry is not None]
         if not valid:
             return None
 
         def split(rows: list[Row]) -> list[Row | None]:
             by_key = {row[0]: row for row in rows}
             return [
-                None if each is None or (row := by_key.get(each[0])) is None else self._row(each[3], row)
-                for each in encoded
+                None if entry is None or (row := by_key.get(entry[0])) is None else self._row(entry[3], row)
+                for entry in encoded
             ]
 
-        return Batch(self._statement, sorted_columns(("key", "value", "ttl"), valid), split)
+        return BatchStatement(self._statement, sorted_columns(("key", "value", "ttl"), valid), split)
 
     def result(self, item: Item, row: Row) -> Any:
         return self._entries.load.of_values((item[0], *row))
@@ -65,7 +65,7 @@ class _Upsert(Operation):
     def find_shard(self, item: Item, shard_map: ShardMap) -> Shard:
         return shard_map.nodes.find(item[0])
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         merges = self._statement is MERGE_MANY
         keys = batch.parameters["key"]
         members = ",".join(map("{}:{}".format, map(json.dumps, keys), batch.parameters["value"]))
@@ -75,7 +75,7 @@ class _Upsert(Operation):
             values = [[_JSONB_VERSION + state for state in states]] if merges else []
             return batch.split([*zip(nodes, *values, created, repeat(updated), repeat(None), strict=False)])
 
-        return Batch(
+        return BatchStatement(
             worker_calls.WRITE_STATES, {"anchor": keys[0], "merges": merges, "states": f"{{{members}}}"}, split
         )
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
-    Batch,
+    BatchStatement,
     Binding,
     Operation,
     encode_valid,
@@ -17,7 +17,7 @@ from mesh_storage.messaging.sql import store as store_sql
 from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, SEND_EACH
 from mesh_storage.messaging.types import check_times
 from mesh_storage.models import Message
-from mesh_storage.models.undo_log import UndoLog, mark_written
+from mesh_storage.models.object_rollback import UndoLog, mark_written
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
@@ -41,16 +41,16 @@ class _Insert(Operation):
         self._statement = statement
         self._is_keyed = is_keyed
 
-    def batch(self, items: list[Item]) -> Batch | None:
+    def batch(self, items: list[Item]) -> BatchStatement | None:
         by_id: dict[str, Row] = {}
         ids: list[str | None] = []
-        for position, each in enumerate(encode_valid(items, _encode)):
+        for position, encoded_item in enumerate(encode_valid(items, _encode)):
             # Sends with different ordering keys can have the same id.
-            if each is None or len(each[_CONTENT]) > MAX_VALUE_SIZE or each[0] in by_id:
+            if encoded_item is None or len(encoded_item[_CONTENT]) > MAX_VALUE_SIZE or encoded_item[0] in by_id:
                 ids.append(None)
             else:
-                ids.append(each[0])
-                by_id[each[0]] = (*each, position)
+                ids.append(encoded_item[0])
+                by_id[encoded_item[0]] = (*encoded_item, position)
         if not by_id:
             return None
 
@@ -59,7 +59,7 @@ class _Insert(Operation):
                 raise ConflictError("a deleted message left a delivery with another key")
             return [*map({row[0]: row for row in rows}.get, ids)]
 
-        return Batch(self._statement, sorted_columns(_PARAMETERS, [*by_id.values()]), split, self._is_keyed)
+        return BatchStatement(self._statement, sorted_columns(_PARAMETERS, [*by_id.values()]), split, self._is_keyed)
 
     def result(self, item: Item, row: Row) -> Message:
         message = item[0]
@@ -71,7 +71,7 @@ class _Insert(Operation):
         receiver = vars(item[0]).get("to_node")
         return shard_map.receivers.find(receiver) if isinstance(receiver, str) else None
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         count = 0 if self is _STORE else max(batch.parameters["position"]) + 1
         return batch.on_worker(worker_calls.SEND, "to_node")._replace(delivery_numbers=count)
 

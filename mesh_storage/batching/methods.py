@@ -13,7 +13,7 @@ from mesh_storage.kv.sql import ROUTING_TABLE, RUNTIME_CONFIG, STATE
 from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.nodes.heartbeat_sql import NODE_STATES
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.session_class import SessionFactory
 
 _OF_RUNTIME_TABLES: dict[str, dict[str, Bind]] = {
@@ -30,14 +30,14 @@ _OF_RUNTIME_TABLES: dict[str, dict[str, Bind]] = {
 _MODELS: dict[str, Any] = {"meshes": Mesh, "nodes": Node, "routes": Route}
 
 
-class BatchedMethods(dict[str | Model[Any], dict[str, Bind]]):
-    """Maps a repository's name, or the `Model` of a mapped class, to the repository's batched methods by name."""
+class BatchedMethods(dict[str | ModelInfo[Any], dict[str, Bind]]):
+    """Maps a repository's name, or the `ModelInfo` of a mapped class, to the repository's batched methods by name."""
 
     def __init__(self, sessions: SessionFactory) -> None:
         super().__init__(_OF_RUNTIME_TABLES.items())
         self._sessions = sessions
 
-    def __missing__(self, repository: str | Model[Any]) -> dict[str, Bind]:
+    def __missing__(self, repository: str | ModelInfo[Any]) -> dict[str, Bind]:
         methods: dict[str, Bind] = {}
         if not isinstance(repository, str):
             methods = model_reads(repository.table.name, repository, self._sessions)

@@ -17,7 +17,7 @@ MAX_VALUE_SIZE = 2**16
 """The size of the largest value that is written in a batch, in bytes or, for JSON, in characters."""
 
 
-class Batch(NamedTuple):
+class BatchStatement(NamedTuple):
     """One statement for several calls."""
 
     statement: Statement
@@ -31,9 +31,9 @@ class Batch(NamedTuple):
     delivery_numbers: int = 0
     """How many values of the coordinator's delivery sequence a worker function needs as its parameter `numbers`."""
 
-    def on_worker(self, call: Statement, names: str) -> Batch:
+    def on_worker(self, call: Statement, names: str) -> BatchStatement:
         """Return the batch as a call of a worker function. The parameter `names` holds the receivers or the nodes."""
-        return Batch(call, {**self.parameters, "anchor": self.parameters[names][0], "numbers": []}, self.split)
+        return BatchStatement(call, {**self.parameters, "anchor": self.parameters[names][0], "numbers": []}, self.split)
 
 
 class Operation(Protocol):
@@ -53,7 +53,7 @@ class Operation(Protocol):
     drains_queue: bool = False
     """Whether the calls finish work that has been accepted already, so that rejecting them would add to an overload."""
 
-    def batch(self, items: list[Any]) -> Batch | None:
+    def batch(self, items: list[Any]) -> BatchStatement | None:
         """Return the statement for the items, or None if every call must run separately."""
         ...
 
@@ -65,7 +65,7 @@ class Operation(Protocol):
         """Return the shard of a call, or None if the call must run separately in a distributed database."""
         return None
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         """Return the equivalent of a batch whose rows are all on one Citus worker."""
         return batch
 

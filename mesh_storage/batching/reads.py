@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from mesh_storage.batching.operation import Batch, Bind, Binding, Operation
+from mesh_storage.batching.operation import BatchStatement, Bind, Binding, Operation
 from mesh_storage.errors import NotFoundError
 from mesh_storage.orm.allowlist import allowlist_of
 from mesh_storage.orm.keyset import Listing
 from mesh_storage.orm.listeners import READS
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Row
 from mesh_storage.sharding import worker_calls
@@ -33,14 +33,14 @@ class _EntryRead(Operation):
     def bind(self, is_required: bool, /, key: object) -> Binding:  # noqa: FBT001 - set by `partial`
         return self, None, (key, self._table.check_key.one(key), is_required)
 
-    def batch(self, items: list[tuple[str, str, bool]]) -> Batch:
+    def batch(self, items: list[tuple[str, str, bool]]) -> BatchStatement:
         keys = [item[1] for item in items]
 
         def split(rows: list[Row]) -> list[Row]:
             by_key = {row[0]: row for row in rows}
             return [by_key.get(key, ()) for key in keys]
 
-        return Batch(self._table.select_many, {"key": [*{*keys}]}, split)
+        return BatchStatement(self._table.select_many, {"key": [*{*keys}]}, split)
 
     def result(self, item: tuple[str, str, bool], row: Row) -> Any:
         if row:
@@ -52,7 +52,7 @@ class _EntryRead(Operation):
     def find_shard(self, item: tuple[str, str, bool], shard_map: ShardMap) -> Shard:
         return shard_map.nodes.find(item[1])
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         return batch._replace(statement=worker_calls.GET_STATES)
 
 
@@ -61,7 +61,7 @@ class _ModelRead(Operation):
 
     writes = is_sharded = False
 
-    def __init__(self, repository: str, model: Model[Any], sessions: SessionFactory) -> None:
+    def __init__(self, repository: str, model: ModelInfo[Any], sessions: SessionFactory) -> None:
         self.name = f"{repository}.get"
         self._model = model
         self._sessions = sessions
@@ -71,7 +71,7 @@ class _ModelRead(Operation):
         model = self._model
         whole = model.whole_key(key, more)
         if (
-            not all(isinstance(each, (str, int, UUID)) for each in whole)
+            not all(isinstance(part, (str, int, UUID)) for part in whole)
             or any(allowlist_of(model).by_call[READS])
             or any(self._sessions.by_call[READS])
         ):
@@ -79,7 +79,7 @@ class _ModelRead(Operation):
         identities = model.key(whole).get(IDENTITIES)  # This is None unless Python compares the key as the server does.
         return None if identities is None else (self, None, (whole, identities[0], is_required))
 
-    def batch(self, items: list[tuple[Identity, Identity, bool]]) -> Batch:
+    def batch(self, items: list[tuple[Identity, Identity, bool]]) -> BatchStatement:
         model = self._model
         listing = Listing(model, [model.has_any_key([item[0] for item in items])], None, is_paged=False)
 
@@ -94,11 +94,11 @@ class _ModelRead(Operation):
                     split_rows.append(deepcopy(by_key[key]) if key in seen else by_key[key])
                     seen.add(key)
                 else:  # A text column of an application table may ignore case, even if its model does not say so.
-                    is_missing = model.is_binary or not any(isinstance(each, str) for each in identity)
+                    is_missing = model.is_binary or not any(isinstance(part, str) for part in identity)
                     split_rows.append(() if is_missing and is_exact else None)
             return split_rows
 
-        return Batch(*listing.rows(None, False, is_ordered=False), split)
+        return BatchStatement(*listing.rows(None, False, is_ordered=False), split)
 
     def result(self, item: tuple[Identity, Identity, bool], row: Row) -> Any:
         if row:
@@ -122,6 +122,6 @@ def entry_reads(repository: str, table: TableStatements[Any]) -> dict[str, Bind]
     return _get_and_find(_EntryRead(repository, table))
 
 
-def model_reads(repository: str, model: Model[Any], sessions: SessionFactory) -> dict[str, Bind]:
+def model_reads(repository: str, model: ModelInfo[Any], sessions: SessionFactory) -> dict[str, Bind]:
     """Return the batched `get` and `find` of a mapped class."""
     return _get_and_find(_ModelRead(repository, model, sessions))

@@ -89,8 +89,12 @@ def _new_client(client_class: Any, retry_class: Any, url: str, node: Address | N
     from redis.exceptions import RedisError
 
     address, _, query = url.partition("?")
-    parameters = [each for each in query.split("&") if each and each.partition("=")[0] not in _IGNORED_PARAMETERS]
-    names = [each.partition("=")[0] for each in parameters]
+    parameters = [
+        parameter
+        for parameter in query.split("&")
+        if parameter and parameter.partition("=")[0] not in _IGNORED_PARAMETERS
+    ]
+    names = [parameter.partition("=")[0] for parameter in parameters]
     try:
         _check_names(names)
         client = client_class.from_url(

@@ -100,7 +100,7 @@ class AppTable(Watched):
         if self.model is not None:
             return model_of(self.model).load([row[1:] for row in rows])
         columns = [
-            _decoded([row[number] for row in rows]) if is_json and binary else [row[number] for row in rows]
+            _decode_column([row[number] for row in rows]) if is_json and binary else [row[number] for row in rows]
             for number, is_json in enumerate(self.json, start=1)
         ]
         return (dict(zip(self.names, values, strict=True)) for values in zip(*columns, strict=True))
@@ -115,18 +115,18 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
             f"{', '.join(unknown)}",
             field="aggregates",
         )
-    if len({each.oid for each in tables.values()}) < len(tables):
+    if len({table.oid for table in tables.values()}) < len(tables):
         raise InvalidInputError(f"aggregates must not name a table twice: {', '.join(tables)}", field="aggregates")
-    if changed := [each.name for each in tables.values() if not each.is_logged]:
+    if changed := [table.name for table in tables.values() if not table.is_logged]:
         raise SchemaMismatchError(
             f"the primary key of {', '.join(changed)} was changed: call watch_table again, in a migration"
         )
-    if hiding := [each.name for each in tables.values() if each.has_hidden]:
+    if hiding := [table.name for table in tables.values() if table.has_hidden]:
         raise ConfigurationError(
             f"row-level security hides rows of {', '.join(hiding)} from this role, but watching would reveal their "
             "changes: use a role with BYPASSRLS"
         )
-    return [_app_table(each, names[each.name]) for each in tables.values()]
+    return [_app_table(table, names[table.name]) for table in tables.values()]
 
 
 def _app_table(table: _CatalogRow, model: Any) -> AppTable:
@@ -143,8 +143,8 @@ def _app_table(table: _CatalogRow, model: Any) -> AppTable:
     ]
     selected = [_readable(f"own.{quoted(name)}", kind) for name, kind in zip(table.names, table.types, strict=True)]
     if model is not None:
-        selected = [f"own.{quoted(each.name)}" for each in model_of(model).columns.values()]
-    columns = [f"{each} AS c{number}" for number, each in enumerate(selected, start=1)]
+        selected = [f"own.{quoted(column.name)}" for column in model_of(model).columns.values()]
+    columns = [f"{expression} AS c{number}" for number, expression in enumerate(selected, start=1)]
     return AppTable(
         name=table.name,
         model=model,
@@ -176,7 +176,7 @@ def _readable(column: str, kind: int) -> str:
     return column if psycopg.adapters.get_loader(kind, Format.BINARY) else f"CAST({column} AS text)"
 
 
-def _decoded(received: list[str | None]) -> list[JSON]:
+def _decode_column(received: list[str | None]) -> list[JSON]:
     values = jsonb.read_all(value for value in received if value is not None)
     return [None if value is None else next(values) for value in received]
 

@@ -59,7 +59,7 @@ class Watched:
 
 
 @cache
-def ours(name: str, model: Any = None) -> Watched:
+def library_table(name: str, model: Any = None) -> Watched:
     """Describe the library table behind the repository called `name`.
 
     If `model` is given, it must be an application subclass of the table's model class.
@@ -68,7 +68,8 @@ def ours(name: str, model: Any = None) -> Watched:
     key = f"{name}.{table.primary_key.columns[0].name}"
     stored = AGGREGATES[name].stored if model is None else model_of(model).columns.values()
     columns = {
-        f"{name}.{quoted(each.name)}": isinstance(each.type, DateTime) and each in LIBRARY_OBJECTS for each in stored
+        f"{name}.{quoted(column.name)}": isinstance(column.type, DateTime) and column in LIBRARY_OBJECTS
+        for column in stored
     }
     live = "true"
     if name == "node_states":

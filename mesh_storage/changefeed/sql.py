@@ -20,7 +20,7 @@ from mesh_storage.changefeed.cursor import (
     select_cursor,
     select_unseen,
 )
-from mesh_storage.changefeed.library_tables import Watched, ours
+from mesh_storage.changefeed.library_tables import Watched, library_table
 from mesh_storage.changefeed.log_format import REPOSITORIES
 from mesh_storage.changefeed.types import AGGREGATES, Change, Entry, Watchable, name_of
 from mesh_storage.errors import CompactedError, InvalidInputError
@@ -46,13 +46,13 @@ class ChangeQuery:
         """The range of each watched table's columns within a result row. The first three columns of the row are the
         table name, the key and the version."""
         end = 3
-        for each in watched:
-            self._columns.append(slice(end, end + len(each.columns)))
-            end += len(each.columns)
-        self._names = {each.logged: each.name for each in watched}
-        self._lost = {each.lost for each in watched if each.lost}
+        for table in watched:
+            self._columns.append(slice(end, end + len(table.columns)))
+            end += len(table.columns)
+        self._names = {table.logged: table.name for table in watched}
+        self._lost = {table.lost for table in watched if table.lost}
         # Application models are read in text format, as their repositories read them.
-        self._binary = all(each.model is None for each in watched)
+        self._binary = all(table.model is None for table in watched)
         self.whole = {
             True: self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST)),
             False: self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ)),
@@ -60,8 +60,8 @@ class ChangeQuery:
         """Statements that read a batch and its cursor. If there are `limit` or more changes, they return only the
         cursor. The dictionary key is True for the initial batch, which contains all existing rows."""
         self.streamed = {
-            True: self._statement(self._of_any_size(self._tables(limited=False), _ALL)),
-            False: self._statement(self._of_any_size(self._log(limited=False), _LAST)),
+            True: self._statement(self._select_unlimited(self._tables(limited=False), _ALL)),
+            False: self._statement(self._select_unlimited(self._log(limited=False), _LAST)),
         }
         """Statements that read a batch of any size, without its cursor. The dictionary key is True for the initial
         batch."""
@@ -129,7 +129,7 @@ class ChangeQuery:
             ) AS batch ON true ORDER BY batch.number
         """
 
-    def _of_any_size(self, log: str, changed: str) -> str:
+    def _select_unlimited(self, log: str, changed: str) -> str:
         """Return the SQL that selects a batch of any size.
 
         The server sorts only the change numbers and keys, so it can start sending rows early.
@@ -147,7 +147,7 @@ class ChangeQuery:
 
     def _number(self) -> str:
         """Return SQL for the number of logged changes, which is NULL if the columns of any table have changed."""
-        known = " AND ".join(each.is_as_known for each in self._watched if each.is_as_known)
+        known = " AND ".join(table.is_as_known for table in self._watched if table.is_as_known)
         return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"
 
     def _batch(self, changed: str) -> str:
@@ -155,9 +155,9 @@ class ChangeQuery:
 
         OFFSET 0 stops the planner from flattening the subqueries into joins.
         """
-        versions = [each.version for each in self._watched if each.version]
+        versions = [table.version for table in self._watched if table.version]
         version = f"coalesce({', '.join([*versions, 'changed.number'])}) AS version"
-        readable = [column for each in self._watched for column in each.readable]
+        readable = [column for table in self._watched for column in table.readable]
         lists = ", ".join(["changed.aggregate, changed.key", version, *readable, "changed.number"])
         entries = " ".join(map(_entry, self._watched))
         return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"
@@ -165,9 +165,11 @@ class ChangeQuery:
     def _log(self, *, limited: bool) -> str:
         """Return the SQL that selects the changes logged after a snapshot."""
         snapshot, start, stop, limit = _LIMITED if limited else _UNLIMITED
-        wanted = f'aggregate IN ({_listed(self._names)}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
+        wanted = (
+            f'aggregate IN ({_quote_names(self._names)}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
+        )
         if self._lost:
-            wanted = f"({wanted} OR aggregate IN ({_listed(self._lost)}))"
+            wanted = f"({wanted} OR aggregate IN ({_quote_names(self._lost)}))"
         order = "ORDER BY xid, number" if limited else ""
         return select_unseen("xid, aggregate, key, number", snapshot, wanted, order=order, limit=limit)
 
@@ -176,11 +178,11 @@ class ChangeQuery:
         _, start, stop, limit = _LIMITED if limited else _UNLIMITED
         present = " UNION ALL ".join(
             f"""
-            SELECT '{each.logged}' AS aggregate, CAST({each.key} AS text) AS key, {each.version or "1"} AS number
-            FROM {each.table}
-            WHERE {each.key} COLLATE "C" >= {start} AND {each.key} COLLATE "C" < {stop} AND {each.live}
+            SELECT '{table.logged}' AS aggregate, CAST({table.key} AS text) AS key, {table.version or "1"} AS number
+            FROM {table.table}
+            WHERE {table.key} COLLATE "C" >= {start} AND {table.key} COLLATE "C" < {stop} AND {table.live}
             """
-            for each in self._watched
+            for table in self._watched
         )
         return f"{present} {limit}"
 
@@ -204,7 +206,7 @@ _LIMITED = (
 _UNLIMITED = ("CAST(:snapshot AS pg_snapshot)", ":start", ":stop", "")
 
 
-def _listed(names: Iterable[str]) -> str:
+def _quote_names(names: Iterable[str]) -> str:
     return ", ".join(f"'{name}'" for name in names)
 
 
@@ -229,7 +231,7 @@ _UNWATCHED = {*REPOSITORIES} - AGGREGATES.keys()
 def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[str, Any]]:
     """Split `aggregates` into library tables and a dict that maps application table names to their model or None."""
     requested: list[Any] = validation.many("aggregates", aggregates)
-    named = [(name_of(each), each if isinstance(each, type) else None) for each in requested]
+    named = [(name_of(source), source if isinstance(source, type) else None) for source in requested]
     unknown = [name for name, _ in named if not isinstance(name, str) or not name or name in _UNWATCHED]
     if unknown or not requested:
         names = ", ".join(AGGREGATES)
@@ -241,8 +243,10 @@ def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[st
         raise InvalidInputError(
             "aggregates must not name a table in two ways; use a separate watch for each", field="aggregates"
         )
-    subclasses = {name: model for name, each in AGGREGATES.items() if (model := models.get(name)) is not each.model}
+    subclasses = {
+        name: model for name, aggregate in AGGREGATES.items() if (model := models.get(name)) is not aggregate.model
+    }
     app_tables = {
         validation.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES
     }
-    return [ours(name, subclasses.get(name)) for name in AGGREGATES if name in models], app_tables
+    return [library_table(name, subclasses.get(name)) for name in AGGREGATES if name in models], app_tables

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.tables.sql import TableStatements
 
@@ -33,18 +33,20 @@ def name_of(aggregate: Any) -> Any:
     """
     if not isinstance(aggregate, type):
         return aggregate
-    model: Model[Any] = model_of(cast("Any", aggregate))
+    model: ModelInfo[Any] = model_of(cast("Any", aggregate))
     if (
         model.mapper.polymorphic_on is not None
         or not model.has_one_table
-        or any(each.type.column_expression(each) is not None for each in model.columns.values())
+        or any(column.type.column_expression(column) is not None for column in model.columns.values())
     ):
         message = (
             f"{model.name} shares its table with other classes, has several tables, or has a column that the server "
             "decodes; watch the table by its name"
         )
         raise InvalidInputError(message, field="aggregates")
-    return next((name for name, each in AGGREGATES.items() if each.table is model.table), model.table.fullname)
+    return next(
+        (name for name, aggregate in AGGREGATES.items() if aggregate.table is model.table), model.table.fullname
+    )
 
 
 @pickled_in()

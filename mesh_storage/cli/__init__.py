@@ -28,7 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     argument_parser = parser()
     options, unknown = argument_parser.parse_known_args(arguments)
     if unknown:  # Report only the option names, because an option's value may be a URL that contains a password.
-        named = [each.partition("=")[0] for each in unknown if each.startswith("-")] or unknown
+        named = [argument.partition("=")[0] for argument in unknown if argument.startswith("-")] or unknown
         argument_parser.error(f"unrecognized arguments: {' '.join(named)}")
     if options.url is not None and not options.on_server:
         argument_parser.error(f"{options.command} does not use a database; omit --url")

@@ -91,7 +91,7 @@ def _health(_options: argparse.Namespace, server: Server) -> Answer:
         "broken": health.broken,
         "changed_collations": health.changed_collations,
         "advice": health.advice,
-        "replicas": [_replica(each) for each in health.replicas],
+        "replicas": [_replica(replica) for replica in health.replicas],
         "error": None,
         "message": None,
     }
@@ -114,9 +114,9 @@ def _health(_options: argparse.Namespace, server: Server) -> Answer:
     except MeshStorageError as wrong:
         return exit_of(wrong), {**fields, "error": type(wrong).__name__, "message": str(wrong)}, str(wrong)
     text = f"healthy: schema {health.revision}, responded in {health.round_trip_ms:.1f} ms"
-    for each in health.replicas:
-        lag = "lag unknown" if each.lag_bytes is None else f"{each.lag_bytes} bytes behind"
-        text += f"; replica {each.address}: {each.error or lag}"
+    for replica in health.replicas:
+        lag = "lag unknown" if replica.lag_bytes is None else f"{replica.lag_bytes} bytes behind"
+        text += f"; replica {replica.address}: {replica.error or lag}"
     return Exit.OK, fields, "; ".join([text, *([missing_text] if health.missing_privileges else []), *health.advice])
 
 
@@ -163,7 +163,7 @@ def _roles(options: argparse.Namespace, server: Server) -> Answer:
     named = (options.service, options.reader, options.maintainer)
     statements = roles.grants_on(server, *named, options.table, apply=options.apply)
     names = " and ".join(dict.fromkeys(name for name in named if name is not None))
-    text = f"granted to {names}" if options.apply else "".join(f"{each};\n" for each in statements).rstrip()
+    text = f"granted to {names}" if options.apply else "".join(f"{statement};\n" for statement in statements).rstrip()
     return Exit.OK, {"applied": options.apply, "statements": list(statements)}, text
 
 
@@ -179,7 +179,7 @@ def _distribute(options: argparse.Namespace, server: Server) -> Answer:
     fields = {"applied": not options.dry_run, **asdict(planned)}
     statements = tuple(map(distribution.summarize, planned.statements))
     parts = {"changes": planned.changes, "lacking": planned.lacking, "statements": statements}
-    text = "\n".join(f"{name}:\n" + "".join(f"  {each}\n" for each in part) for name, part in parts.items() if part)
+    text = "\n".join(f"{name}:\n" + "".join(f"  {line}\n" for line in part) for name, part in parts.items() if part)
     text = text.rstrip() or "nothing is left to do"
     if options.dry_run:
         return Exit.CONFIGURATION if planned.lacking else Exit.OK, fields, text
@@ -239,7 +239,7 @@ def _verify_log(options: argparse.Namespace, server: Server) -> Answer:
                 raise NotFoundError("Raft group", options.group)
             names = [options.group]
         logs = {name: uow.consensus_log.group(name).verify() for name in names}
-    wrong = [f"group {name!r}: {each}" for name, broken in logs.items() for each in broken]
+    wrong = [f"group {name!r}: {problem}" for name, broken in logs.items() for problem in broken]
     text = "\n".join(wrong) or f"no problems found in {len(logs)} Raft {'log' if len(logs) == 1 else 'logs'}"
     return Exit.FAILED if wrong else Exit.OK, {"broken": logs}, text
 

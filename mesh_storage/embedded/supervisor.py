@@ -62,7 +62,7 @@ _TEMPORARY_PARAMETERS = [
 ]
 
 
-class Users:
+class Clients:
     """The client connections to the control socket."""
 
     def __init__(self, is_running: Callable[[], bool]) -> None:
@@ -143,7 +143,7 @@ class Supervisor:
         self._data = self._home / "data"
         self._account = account
         self._temporary = temporary
-        self._users = Users(self._is_running)
+        self._users = Clients(self._is_running)
         self._server: subprocess.Popen[bytes] | None = None
         self._complaint = ""
         self._listen()

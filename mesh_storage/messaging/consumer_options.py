@@ -92,7 +92,11 @@ def find_raise_location(error: Exception) -> str:
     handler_directory = f"{Path(first.filename).parent}{os.sep}"
     handler_frames = [
         first,
-        *(each for each in called if each.filename == first.filename or each.filename.startswith(handler_directory)),
+        *(
+            function
+            for function in called
+            if function.filename == first.filename or function.filename.startswith(handler_directory)
+        ),
     ]
     return f"{handler_frames[-1].filename}:{handler_frames[-1].lineno}"
 

@@ -86,16 +86,16 @@ def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
     """Group deliveries or receipts by receiver, remove duplicates, and sort them in row lock order."""
     groups: dict[str, dict[tuple[str, int], Delivery]] = {}
     for claim in [deliveries] if isinstance(deliveries, (Delivery, str)) else validation.many("deliveries", deliveries):
-        each = _of_receipt(claim) if isinstance(claim, str) else claim
-        if not isinstance(each, Delivery):
+        delivery = _parse_receipt(claim) if isinstance(claim, str) else claim
+        if not isinstance(delivery, Delivery):
             raise InvalidInputError(
-                f"a Delivery or a receipt is required, not {type(each).__name__}", field="deliveries"
+                f"a Delivery or a receipt is required, not {type(delivery).__name__}", field="deliveries"
             )
-        groups.setdefault(each.receiver, {})[each.message.id, each.token] = each
+        groups.setdefault(delivery.receiver, {})[delivery.message.id, delivery.token] = delivery
     return {receiver: [group[key] for key in sorted(group)] for receiver, group in sorted(groups.items())}
 
 
-def _of_receipt(receipt: str) -> Delivery:
+def _parse_receipt(receipt: str) -> Delivery:
     """Build a `Delivery` from a receipt. Its message has only an id, and an empty `to_node`."""
     receiver, message_id, token = receipts.decode(receipt)
     return Delivery(Message(id=message_id, from_node="", to_node="", content=b""), receiver, 0, token, None)
@@ -107,7 +107,7 @@ def check_receiver(field: str, receiver: object) -> str:
 
 def distinct_names(field: str, receivers: Iterable[str]) -> list[str]:
     """Validate receiver names and return them sorted, without duplicates."""
-    return sorted({check_receiver(field, each) for each in validation.many(field, receivers)})
+    return sorted({check_receiver(field, receiver) for receiver in validation.many(field, receivers)})
 
 
 def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:

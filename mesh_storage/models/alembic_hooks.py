@@ -140,7 +140,7 @@ def _check_names(context: Any) -> None:
 def _filter(connection: Any) -> Callable[..., bool]:
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
     query = _IGNORED_OBJECTS.format(
-        **{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()}
+        **{listed_kind: ", ".join(f"'{name}'" for name in names) for listed_kind, names in listed.items()}
     )
     ignored = {(schema, name) for schema, name in connection.exec_driver_sql(query)}
     default = connection.dialect.default_schema_name

@@ -138,7 +138,7 @@ class Entity(Base):
     __slots__ = (WRITTEN,)
 
     def __init_subclass__(cls, **keywords: Any) -> None:
-        mapped = next((each for each in cls.__mro__[1:] if "__mapper__" in vars(each)), None)
+        mapped = next((base for base in cls.__mro__[1:] if "__mapper__" in vars(base)), None)
         if mapped is not None and "__tablename__" in vars(cls):
             raise TypeError(
                 f"{cls.__name__} cannot subclass {mapped.__name__} and have a separate table: derive it from "
@@ -199,12 +199,12 @@ def new_ids(prefix: str, count: int) -> list[str]:
 
 def attribute_of(table: str, column: str) -> str | None:
     """Return the attribute that a column is mapped to, such as `Node.name`, or None if it is not mapped."""
-    mappers = [mapper for each in {Base.registry, *REGISTRIES} for mapper in each.mappers]
-    for mapper in sorted(mappers, key=lambda each: len(each.class_.__mro__)):  # Check base classes first.
+    mappers = [mapper for registry in {Base.registry, *REGISTRIES} for mapper in registry.mappers]
+    for mapper in sorted(mappers, key=lambda mapper: len(mapper.class_.__mro__)):  # Check base classes first.
         model: type[Base] = mapper.class_
         if getattr(mapper.local_table, "name", None) == table:  # A model that is mapped to a join has no table name.
-            for each, name in zip(columns_of(model), attribute_names(model), strict=True):
-                if each.name == column:
+            for mapped, name in zip(columns_of(model), attribute_names(model), strict=True):
+                if mapped.name == column:
                     return f"{model.__name__}.{name}"
     return None
 
@@ -212,4 +212,4 @@ def attribute_of(table: str, column: str) -> str | None:
 def is_library_table(table: str, column: str | None = None) -> bool:
     """Return whether a table, or one column of it, belongs to one of this library's models."""
     columns = Base.metadata.tables[table].columns if table in Base.metadata.tables else ()
-    return any(each in LIBRARY_OBJECTS for each in columns if column in (None, each.name))
+    return any(mapped in LIBRARY_OBJECTS for mapped in columns if column in (None, mapped.name))

@@ -81,7 +81,7 @@ def not_empty(column: str) -> CheckConstraint:
     return CheckConstraint(f"{column} <> ''", name=column)
 
 
-def in_python(time: str) -> str:
+def clamp_timestamp_sql(time: str) -> str:
     """Return SQL that clamps a timestamp to the range of Python's `datetime`, mapping NULL to the maximum."""
     first = "0001-01-01 00:00:00+00"
     last = "9999-12-31 23:59:59.999999+00"

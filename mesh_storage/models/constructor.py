@@ -23,7 +23,7 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     are_columns = frozenset(attribute_names(model)).issuperset
     dispatchers: list[Any] = [manager[name].dispatch for name in attribute_names(model)]
     # SQLAlchemy modifies these listener collections in place, so the references stay current.
-    on_set = tuple(each.set.for_modify(each).listeners for each in dispatchers)
+    on_set = tuple(dispatcher.set.for_modify(dispatcher).listeners for dispatcher in dispatchers)
     on_init = manager.dispatch.init.listeners
     builtin_listener_count = len(on_init)
     class_attributes = cast("Mapping[str, object]", vars(model))

@@ -25,9 +25,9 @@ def hide_deferred(model: type[Entity]) -> None:
     def cover(_: object, mapped: type[Entity]) -> None:
         for name in names:
             attribute = getattr(mapped, name)
-            type.__setattr__(mapped, public_name(name), Unlisted(attribute))
+            type.__setattr__(mapped, public_name(name), HiddenAttribute(attribute))
             if public_name(name) != name:
-                type.__setattr__(mapped, name, Withheld(attribute))
+                type.__setattr__(mapped, name, MaskedAttribute(attribute))
 
     if names:
         cover(None, model)
@@ -35,7 +35,7 @@ def hide_deferred(model: type[Entity]) -> None:
         event.listen(model, "after_mapper_constructed", cover, propagate=True)
 
 
-class Unlisted:
+class HiddenAttribute:
     """Descriptor for a deferred attribute. Sessions load the attribute on request, and repositories load it eagerly."""
 
     def __init__(self, attribute: InstrumentedAttribute[Any]) -> None:
@@ -72,7 +72,7 @@ class StandIn(str):
         return str, (WITHHELD,)
 
 
-class Withheld(Unlisted):
+class MaskedAttribute(HiddenAttribute):
     """Descriptor that hides a deferred attribute from code that reads all mapped attributes, such as serializers.
 
     The real value is available under a different attribute name. Writes through this descriptor are ignored. If writes
@@ -91,7 +91,7 @@ class Withheld(Unlisted):
         """Ignore the assignment."""
 
 
-def differ_unlisted(stored: Base, entity: Base) -> bool:
+def only_hidden_changed(stored: Base, entity: Base) -> bool:
     """Return whether only deferred attributes have changed in the database since the object was read.
 
     Updates do not write deferred attributes.

@@ -20,7 +20,7 @@ from mesh_storage.models.column_types import (
     ULIDKey,
     UpdatedAt,
     Version,
-    in_python,
+    clamp_timestamp_sql,
     not_empty,
     status,
     ulid,
@@ -83,7 +83,7 @@ class Node(Versioned):
         Index("nodes_node_name_key", "mesh_id", "node_name", unique=True, postgresql_nulls_not_distinct=True),
         Index(None, "node_name", "node_id"),
         Index(None, "mesh_id", "node_id", postgresql_where=text("mesh_id IS NOT NULL")),
-        Index("nodes_created_node_id_idx", text(in_python("created")), "node_id", info=NOT_REFLECTED),
+        Index("nodes_created_node_id_idx", text(clamp_timestamp_sql("created")), "node_id", info=NOT_REFLECTED),
         CheckConstraint(LABELS_CHECK, name="mesh_labels"),
         Index(
             None,

@@ -31,7 +31,7 @@ def table_of(model: type[Base]) -> Table[Any]:
 @cache
 def columns_of(model: type[Base]) -> tuple[Column[Any], ...]:
     """Return the columns that a model maps, in order, excluding columns that its subclasses added to the table."""
-    mapped = {column for each in model.__mapper__.column_attrs for column in each.columns}
+    mapped = {column for attribute in model.__mapper__.column_attrs for column in attribute.columns}
     return tuple(column for column in table_of(model).columns if column in mapped)
 
 
@@ -58,10 +58,12 @@ def version_name(model: type[Versioned]) -> str:
 def renewed_names(model: type[Base]) -> tuple[str, ...]:
     """Return the names of the attributes that are regenerated on every update."""
     return tuple(
-        each.key
-        for each in model.__mapper__.column_attrs
-        if each.columns[0] is model.__mapper__.version_id_col
-        or any(isinstance(column, Column) and (column.onupdate or column.server_onupdate) for column in each.columns)
+        attribute.key
+        for attribute in model.__mapper__.column_attrs
+        if attribute.columns[0] is model.__mapper__.version_id_col
+        or any(
+            isinstance(column, Column) and (column.onupdate or column.server_onupdate) for column in attribute.columns
+        )
     )
 
 
@@ -69,7 +71,9 @@ def renewed_names(model: type[Base]) -> tuple[str, ...]:
 def deferred_names(model: type[Base]) -> frozenset[str]:
     """Return the names of the library's deferred attributes, which a session loads only on request."""
     attributes = model.__mapper__.column_attrs
-    return frozenset(each.key for each in attributes if each.deferred and hasattr(model, unlisted(each.key)))
+    return frozenset(
+        attribute.key for attribute in attributes if attribute.deferred and hasattr(model, unlisted(attribute.key))
+    )
 
 
 def is_labels(column: Any) -> bool:

@@ -33,13 +33,13 @@ def _track(change: Callable[..., Any]) -> Any:
         labels.copied_to = None
         if labels.node is None:
             return change(labels, *args, **kwargs)
-        held = vars(labels.node)
+        attributes = vars(labels.node)
         before = dict(labels)
         result = change(labels, *args, **kwargs)
-        if held.get(LABELS) is labels:
-            held[LABELS] = before
+        if attributes.get(LABELS) is labels:
+            attributes[LABELS] = before
             setattr(labels.node, LABELS, labels)
-        elif held.get(LABELS) is None and labels and not before:
+        elif attributes.get(LABELS) is None and labels and not before:
             setattr(labels.node, LABELS, labels)
         return result
 
@@ -85,15 +85,15 @@ class LabelsAttribute:
             if any(_declares_labels(base) for base in owner.__mro__ if base not in self._model.__mro__):
                 return cast("Any", super(self._model, owner)).labels
             return getattr(owner, LABELS)
-        held = vars(node)
-        value: Any = getattr(node, LABELS) if "_sa_instance_state" in held else held.get(LABELS)
+        attributes = vars(node)
+        value: Any = getattr(node, LABELS) if "_sa_instance_state" in attributes else attributes.get(LABELS)
         if value is not None and (getattr(value, "node", None) is node or not issubclass(value.__class__, dict)):
             return value
         labels = TrackedLabels(value or ())
         labels.node = node
         labels.copied_to = getattr(value, "copied_to", None)
         if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
-            held[LABELS] = labels
+            attributes[LABELS] = labels
         return labels
 
     def __set__(self, node: object, labels: object) -> None:
@@ -105,10 +105,10 @@ def keeping_stored_labels(nodes: Iterable[object]) -> Generator[None]:
     """Surround a `put`, so that labels which an earlier `put` copied to an object still count as not given."""
     unlabeled: list[object] = []
     for node in nodes:
-        held = getattr(node, "__dict__", {})
-        if getattr(held.get(LABELS), "copied_to", None) == id(node):
-            held[LABELS] = None
-        if held.get(LABELS) is None:
+        attributes = getattr(node, "__dict__", {})
+        if getattr(attributes.get(LABELS), "copied_to", None) == id(node):
+            attributes[LABELS] = None
+        if attributes.get(LABELS) is None:
             unlabeled.append(node)
     yield
     for node in unlabeled:

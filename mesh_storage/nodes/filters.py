@@ -13,13 +13,13 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from mesh_storage.models import Node, NodeState
-from mesh_storage.models.column_types import in_python
+from mesh_storage.models.column_types import clamp_timestamp_sql
 from mesh_storage.models.inspection import table_of
 from mesh_storage.nodes import label_sql
 from mesh_storage.nodes.selectors import Selector, parse_selector
 from mesh_storage.orm.criteria_cache import Bound, Rows
 from mesh_storage.orm.keyset import LIMIT, KeysetPosition, Listing
-from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
+from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.types.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.tables import pagination, validation
@@ -44,13 +44,13 @@ def _join_states(rows: Rows, name: sa.ColumnElement[Any]) -> Rows:
 
 
 @cache
-def _joined(rows: Rows) -> Rows:
+def _join_unambiguous_states(rows: Rows) -> Rows:
     """Join each node to the state under its id and, if no other node has its name, to the state under its name."""
     return _join_states(rows, sa.case((~_HAS_NAMESAKE, NODES.columns["name"])))
 
 
 @cache
-def with_states(model: Model[Any]) -> Rows:
+def with_states(model: ModelInfo[Any]) -> Rows:
     """Select each node with the states under its id and its name. The second key is NULL if the name is shared."""
     # In the join condition, the check for namesakes would make the planner join and sort all nodes for each batch.
     key, *columns = _STATES[1].c
@@ -69,7 +69,7 @@ def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:
 
 def _time(sql: str) -> sa.Column[Any]:
     """Return a timestamp expression in the form that the index uses. It is never NULL, and missing values sort last."""
-    return sa.Column(sa.quoted_name(in_python(sql), quote=False), sa.DateTime(timezone=True), nullable=False)
+    return sa.Column(sa.quoted_name(clamp_timestamp_sql(sql), quote=False), sa.DateTime(timezone=True), nullable=False)
 
 
 _ORDERS: dict[str, Any] = {
@@ -92,7 +92,7 @@ class NodeListing(Listing[M]):
 
     def __init__(
         self,
-        model: Model[M],
+        model: ModelInfo[M],
         criteria: Iterable[Any],
         order_by: Any,
         *,
@@ -110,7 +110,7 @@ class NodeListing(Listing[M]):
             filters["status"] = validation.text("status", status, 255)
         elif status is not None:
             filters["statuses"] = sorted(
-                {validation.text("status", each, 255) for each in validation.many("status", status)}
+                {validation.text("status", value, 255) for value in validation.many("status", status)}
             )
             self.criteria.append(Node.status.in_(filters["statuses"]))
         ids = {"region_id": region_id, "mesh_id": mesh_id}
@@ -128,7 +128,7 @@ class NodeListing(Listing[M]):
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
         if self._named not in _ORDERS:
             self._named = None
-        joined = _joined(model.selected) if self._named == "last_seen" else selected
+        joined = _join_unambiguous_states(model.selected) if self._named == "last_seen" else selected
         super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
         self._unfiltered_order = None if filters else self._order
         self._order = repr((self._named or self._order, filters))
@@ -168,7 +168,7 @@ class NodeListing(Listing[M]):
         return [self._mark(place), self._mark(place, self._unfiltered_order)]
 
     def _entities(self) -> Rows:
-        return _joined(self.model.entities) if self._named == "last_seen" else self.model.entities
+        return _join_unambiguous_states(self.model.entities) if self._named == "last_seen" else self.model.entities
 
     def _is_plain(self) -> bool:
         return False

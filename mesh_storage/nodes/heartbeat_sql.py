@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
-from mesh_storage.models.column_types import in_python
+from mesh_storage.models.column_types import clamp_timestamp_sql
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
@@ -29,7 +29,7 @@ MERGE_ROWS = ValuesInsert(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
 
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
 _IS_STALE = "s.updated_at < now() - :older_than"
-_TIME = in_python("s.updated_at")
+_TIME = clamp_timestamp_sql("s.updated_at")
 # A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
 # under a name that several nodes have belongs to no node. OFFSET 0 prevents an anti-join, for which the planner
 # would expect one row and then choose quadratic joins.
@@ -77,7 +77,7 @@ STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stal
 """Variants of `STALE` that include only existing nodes. The key is True for a distributed database."""
 
 
-def behind(after: object) -> dict[str, object]:
+def resume_parameters(after: object) -> dict[str, object]:
     """Return the parameters that make `STALE` resume after the given node state, or start at the beginning."""
     if after is None:
         return {"time": MIN_TIME, "key": ""}

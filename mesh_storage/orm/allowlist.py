@@ -22,9 +22,9 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.allowlist_types import has_fast_type
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import takes_context
-from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES, Obstacles
-from mesh_storage.orm.model_info import Model, model_of
-from mesh_storage.orm.write_values import changed_relationships, objects_of
+from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES, FallbackReasons
+from mesh_storage.orm.model_info import ModelInfo, model_of
+from mesh_storage.orm.write_values import changed_relationships, preparer_of
 
 _MAPPER_EVENTS = {
     **dict.fromkeys(("before_insert", "after_insert", "before_update", "after_update"), (WRITES,)),
@@ -35,7 +35,7 @@ _INSTANCE_EVENTS = {"load": (READS,), "refresh": (WRITES,), "refresh_flush": (WR
 these events."""
 
 
-def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
+def _model_features(model: ModelInfo[Any]) -> Iterator[tuple[str, Sequence[str]]]:
     """Yield each model feature that requires a Session, with the affected calls (reads, writes or deletes)."""
     mapper = model.mapper
     if mapper.polymorphic_on is not None or mapper.concrete or not model.has_one_table:
@@ -58,15 +58,15 @@ def _model_features(model: Model[Any]) -> Iterator[tuple[str, Sequence[str]]]:
     if mapper.version_id_col is not None and mapper.version_id_generator and not model.counts_versions:
         yield "custom version generator", (WRITES,)
     try:
-        _ = objects_of(model).columns.constants
+        _ = preparer_of(model).columns.constants
     except InvalidInputError as error:
         yield f"default of {error.field} needs a conversion", (WRITES,)
 
 
-class Allowlist(Obstacles):
+class Allowlist(FallbackReasons):
     """Tracks the features and event listeners of one model that require a Session instead of the fast path."""
 
-    def __init__(self, model: Model[Any]) -> None:
+    def __init__(self, model: ModelInfo[Any]) -> None:
         super().__init__()
         self._mapper = model.mapper
         self._columns = model.columns.keys()
@@ -75,26 +75,28 @@ class Allowlist(Obstacles):
         self.watch(model.mapper.dispatch, _MAPPER_EVENTS, "listener")
         self.watch(model.mapper.class_manager.dispatch, _INSTANCE_EVENTS, "listener")
 
-    def allows_values(self, held: Sequence[dict[str, Any]]) -> bool:
+    def allows_values(self, attribute_dicts: Sequence[dict[str, Any]]) -> bool:
         """Return whether the objects' `__dict__`s are free of SQL expressions and modified relationships."""
-        if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, held)))))):
+        if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, attribute_dicts)))))):
             return False
         # The relationship names are not cached, because a model that is defined later may add a backref.
         relationships = {*self._mapper.relationships.keys()}
         return not relationships or not any(
-            changed_relationships(each) for each in held if not relationships.isdisjoint(each)
+            changed_relationships(attributes)
+            for attributes in attribute_dicts
+            if not relationships.isdisjoint(attributes)
         )
 
-    def allows_update(self, held: dict[str, Any]) -> bool:
+    def allows_update(self, attributes: dict[str, Any]) -> bool:
         """Return whether the fast path can update an object.
 
         The object must either have no expired columns, or belong to a session that can load the expired columns.
         """
-        state = held.get("_sa_instance_state")
+        state = attributes.get("_sa_instance_state")
         return state is None or state.expired_attributes.isdisjoint(self._columns) or state.session is not None
 
 
-allowlist_of: Callable[[Model[Any]], Allowlist] = cache(Allowlist)
+allowlist_of: Callable[[ModelInfo[Any]], Allowlist] = cache(Allowlist)
 
 
 def allows_load(load: Iterable[Any]) -> bool:
@@ -103,10 +105,10 @@ def allows_load(load: Iterable[Any]) -> bool:
     Loader options, complex relationships and related models that need a Session are not supported.
     """
     return all(
-        issubclass(each.__class__, RelationshipProperty)
-        and _is_plain(each)
-        and not any(allowlist_of(model_of(each.mapper.class_)).by_call[READS])
-        for each in load
+        issubclass(item.__class__, RelationshipProperty)
+        and _is_plain(item)
+        and not any(allowlist_of(model_of(item.mapper.class_)).by_call[READS])
+        for item in load
     )
 
 
@@ -115,19 +117,19 @@ def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
     """Return whether a relationship joins without a subquery and is ordered only by its target's columns."""
     target = relationship.mapper.local_table
     secondary = cast("Any", relationship.secondary)
-    joins = (each for each in (relationship.primaryjoin, relationship.secondaryjoin) if each is not None)
+    joins = (join for join in (relationship.primaryjoin, relationship.secondaryjoin) if join is not None)
     return (
         not relationship.entity.is_aliased_class
         and (secondary is None or issubclass(secondary.__class__, sa.Table))
-        and all(_is_row_local(each, target, relationship.parent.local_table, secondary) for each in joins)
-        and all(_is_row_local(each, target) for each in relationship.order_by or ())
+        and all(_is_row_local(join, target, relationship.parent.local_table, secondary) for join in joins)
+        and all(_is_row_local(term, target) for term in relationship.order_by or ())
     )
 
 
 def _is_row_local(expression: Any, *tables: object) -> bool:
     """Return whether an expression has no subquery or literal SQL, and uses only columns of the given tables."""
     return not any(
-        isinstance(each, (sa.ScalarSelect, sa.Select, sa.TextClause))
-        or (isinstance(each, sa.ColumnClause) and each.table not in tables)
-        for each in visitors.iterate(expression)
+        isinstance(element, (sa.ScalarSelect, sa.Select, sa.TextClause))
+        or (isinstance(element, sa.ColumnClause) and element.table not in tables)
+        for element in visitors.iterate(expression)
     )

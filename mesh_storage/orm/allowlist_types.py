@@ -27,9 +27,9 @@ _TYPE_HOOKS = {"bind_expression", "column_expression", "bind_processor", "result
 def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
     """Return whether a type is a supported built-in type, or a simple `TypeDecorator` of such a type."""
     actual: Any = kind.dialect_impl(dialect())
-    classes = [each for each in type(actual).__mro__ if each not in sa.TypeDecorator.__mro__]
+    classes = [base for base in type(actual).__mro__ if base not in sa.TypeDecorator.__mro__]
     if issubclass(type(actual), sa.TypeDecorator):
-        return all(_TYPE_HOOKS.isdisjoint(vars(each)) for each in classes) and has_fast_type(actual.impl_instance)
+        return all(_TYPE_HOOKS.isdisjoint(vars(base)) for base in classes) and has_fast_type(actual.impl_instance)
     if not type(actual).__module__.startswith("sqlalchemy."):
         return False
     if issubclass(type(actual), (sa.ARRAY, pg.DOMAIN)):

@@ -14,16 +14,16 @@ from weakref import ref
 
 from mesh_storage.models.base import WRITTEN, is_new, new_ids
 from mesh_storage.models.inspection import LABELS
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.column_defaults import Columns
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import Row
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import values_of
 
 _ROUTE_ENDS = ("source_node_id", "target_node_id")
-SMALLEST = 1000
+MIN_BATCH_SIZE = 1000
 """Minimum number of objects in a batch.
 
 `new_ids` generates IDs with a timestamp 1 ms in the future. Storing a batch of this size takes longer than 1 ms.
@@ -33,30 +33,36 @@ SMALLEST = 1000
 class UniformBatch:
     """A batch of new library model objects that all have the same attributes set, with no None values."""
 
-    def __init__(self, model: Model[Any], columns: Columns, held: list[dict[str, Any]]) -> None:
+    def __init__(self, model: ModelInfo[Any], columns: Columns, attribute_dicts: list[dict[str, Any]]) -> None:
         self._model = model
         self._columns = columns
-        self._given = tuple(held[0])
-        self._generated = {} if "id" in held[0] else {"id": new_ids(model.columns["id"].info["prefix"], len(held))}
+        self._given = tuple(attribute_dicts[0])
+        self._generated = (
+            {}
+            if "id" in attribute_dicts[0]
+            else {"id": new_ids(model.columns["id"].info["prefix"], len(attribute_dicts))}
+        )
 
     @classmethod
     def of(
-        cls, model: Model[Any], columns: Columns, entities: list[Any], held: list[dict[str, Any]]
+        cls, model: ModelInfo[Any], columns: Columns, entities: list[Any], attribute_dicts: list[dict[str, Any]]
     ) -> UniformBatch | None:
-        """Return a batch for at least `SMALLEST` objects, or None if the objects must be added row by row."""
+        """Return a batch for at least `MIN_BATCH_SIZE` objects, or None if the objects must be added row by row."""
         if not model.is_binary or model.unlisted or "prefix" not in model.ties[0].info:
             return None
-        names = held[0].keys()
+        names = attribute_dicts[0].keys()
         is_plain = columns.required <= names <= columns.writable - columns.overwritten and all(map(is_new, entities))
-        if not is_plain or not all(each.keys() == names and None not in each.values() for each in held):
+        if not is_plain or not all(
+            attributes.keys() == names and None not in attributes.values() for attributes in attribute_dicts
+        ):
             return None
-        if "target_node_id" in names and any(map(eq, *(values_of(end, held) for end in _ROUTE_ENDS))):
+        if "target_node_id" in names and any(map(eq, *(values_of(end, attribute_dicts) for end in _ROUTE_ENDS))):
             return None  # Fall back to row-by-row validation, whose error names the invalid route.
-        return cls(model, columns, held)
+        return cls(model, columns, attribute_dicts)
 
-    def sent(self, held: list[dict[str, Any]], part: slice) -> list[Sent]:
+    def sent(self, attribute_dicts: list[dict[str, Any]], part: slice) -> list[Sent]:
         """Validate a slice of the batch, and return the values to send for each object."""
-        owners = held[part]
+        owners = attribute_dicts[part]
         columns = {name: self._build_check(name).column(values_of(name, owners), owners) for name in self._given}
         columns |= {name: values[part] for name, values in self._generated.items()}
         return list(map(dict[str, Any], map(zip, repeat(tuple(columns)), zip(*columns.values(), strict=True))))
@@ -67,7 +73,7 @@ class UniformBatch:
             return validation.Check(values.send)
         return validation.of_column(values.field, self._model.columns[name])
 
-    def take(self, entities: Sequence[Any], rows: Sequence[Row], writes: UndoLog) -> None:
+    def take(self, entities: Sequence[Any], rows: Sequence[Row], undo_log: UndoLog) -> None:
         """Fill in each object's unset attributes from its inserted row.
 
         If the transaction is rolled back, the database-generated values are removed from the objects.
@@ -75,10 +81,10 @@ class UniformBatch:
         positions = {name: position for position, name in enumerate(self._model.columns) if name not in self._given}
         values_of_row = itemgetter(*positions.values())
         generated = self._columns.generated - {*self._given}
-        writes.before.append(partial(_forget, list(map(ref, entities)), generated))
+        undo_log.before.append(partial(_forget, list(map(ref, entities)), generated))
         for entity, row in zip(entities, self._model.read(rows), strict=True):
             entity.__dict__.update(zip(positions, values_of_row(row), strict=True))
-            setattr(entity, WRITTEN, writes)
+            setattr(entity, WRITTEN, undo_log)
 
 
 def _forget(references: list[ref[Any]], generated: set[str]) -> None:

@@ -37,12 +37,14 @@ def reload_columns(
 
 def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
     key = mapper.primary_key
-    by_identity = {inspect(each).identity: each for each in entities}
+    by_identity = {inspect(entity).identity: entity for entity in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
     # ORM query, so objects with such listeners are reloaded through the session.
     has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
-    is_wanted = key[0].in_([each[0] for each in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
+    is_wanted = (
+        key[0].in_([identity[0] for identity in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
+    )
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
     refreshed: list[Any] = []
     for row in session.connection().execute(query).all():

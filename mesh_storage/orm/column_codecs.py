@@ -71,7 +71,7 @@ NUMBER = internal("number")
 """The name of the row number column in the result of `numbered_rows`."""
 
 
-class Values:
+class ColumnCodec:
     """Validates and encodes the values of one column."""
 
     def __init__(self, field: str, column: sa.Column[Any], ours: validation.Check | None = None) -> None:
@@ -223,7 +223,7 @@ def sendable(field: str, value: Any) -> Any:
     if isinstance(value, str):
         return validation.text(field, value, empty=True)
     if isinstance(value, list):
-        return [sendable(field, each) for each in validation.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+        return [sendable(field, item) for item in validation.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     validation.numeric_size(field, value)
     return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
 
@@ -258,7 +258,7 @@ def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 
 def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any:
-    return next((by_type[each] for each in type(kind).__mro__ if each in by_type), None)
+    return next((by_type[base] for base in type(kind).__mro__ if base in by_type), None)
 
 
 @cache
@@ -269,7 +269,7 @@ def dialect() -> sa.Dialect:
     return postgres  # type: ignore[no-any-return]
 
 
-def numbered_rows(columns: Mapping[str, Values], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
+def numbered_rows(columns: Mapping[str, ColumnCodec], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
     """Return a table expression that unnests one array parameter per column, plus an array of row numbers.
 
     The SQL text is the same for any number of rows.

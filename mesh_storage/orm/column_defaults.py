@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, is_labels
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.tables import validation
 
 Names: TypeAlias = tuple[str, ...]
@@ -27,7 +27,7 @@ def takes_context(default: Any) -> bool:
     return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != inspect.getfile(sa.ColumnDefault)
 
 
-class Setters:
+class ColumnDefaults:
     """The insert or update defaults of a model's attributes, split into Python defaults and SQL defaults."""
 
     def __init__(self, defaults: Mapping[str, Any]) -> None:
@@ -45,7 +45,7 @@ class Setters:
 class Columns:
     """A model's attributes, grouped by where their values come from."""
 
-    def __init__(self, model: Model[Any]) -> None:
+    def __init__(self, model: ModelInfo[Any]) -> None:
         self._model = model
         mapper = model.mapper
         columns = model.columns
@@ -59,9 +59,11 @@ class Columns:
             return {name for name, column in columns.items() if test(column)}
 
         self.ours = named(LIBRARY_OBJECTS.__contains__)
-        self.defaults = Setters({name: each.default for name, each in columns.items()})
-        self.renewed = Setters({name: each.onupdate for name, each in columns.items()})
-        fixed = named(lambda each: each.computed is not None or each.system or (each.identity and each.identity.always))
+        self.defaults = ColumnDefaults({name: column.default for name, column in columns.items()})
+        self.renewed = ColumnDefaults({name: column.onupdate for name, column in columns.items()})
+        fixed = named(
+            lambda column: column.computed is not None or column.system or (column.identity and column.identity.always)
+        )
         self.version = next(iter(named({mapper.version_id_col}.__contains__)), None)
         if self.version is not None and (mapper.version_id_generator or self.version in self.ours):
             fixed.add(self.version)
@@ -74,7 +76,7 @@ class Columns:
         """The attributes that the caller cannot set."""
         self.decorated = {name for name, values in model.values.items() if values.is_decorated}
         self.writable = columns.keys() - fixed
-        self.json_nulls = named(lambda each: each.type.should_evaluate_none)
+        self.json_nulls = named(lambda column: column.type.should_evaluate_none)
         """The attributes for which None is stored as a value, such as JSON null, instead of SQL NULL."""
         optional = named(lambda column: column.nullable or is_labels(column))
         self.required = self.ours & self.writable - optional - self.defaults.in_python.keys()
@@ -82,20 +84,22 @@ class Columns:
             *fixed,
             *self.renewed.in_sql,
             *self.renewed.in_python,
-            *named(lambda each: each.server_onupdate),
+            *named(lambda column: column.server_onupdate),
         }
         """The attributes that are set automatically on every write, regardless of the object's value."""
         self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
         """The attributes that are written when a row is inserted, but that `update` and `put` do not overwrite."""
-        by_server = named(lambda each: each.server_default is not None or each is model.table.autoincrement_column)
+        by_server = named(
+            lambda column: column.server_default is not None or column is model.table.autoincrement_column
+        )
         self.generated = {*fixed, *by_server, *self.defaults.in_sql} - self.defaults.in_python.keys()
         """The attributes that the database generates for a new row if no value is given."""
         self.constant_names = (self.writable & named(_has_constant)) - self.decorated
         """The attributes whose default is a constant, so that the default does not have to be sent for each row."""
         self._server_defaults = {
-            name: sa.cast(_as_sql(each.server_default.arg), each.type)
-            for name, each in columns.items()
-            if name in self.ours and isinstance(each.server_default, sa.DefaultClause) and each.default is None
+            name: sa.cast(_as_sql(column.server_default.arg), column.type)
+            for name, column in columns.items()
+            if name in self.ours and isinstance(column.server_default, sa.DefaultClause) and column.default is None
         }
         self.counted = self.generated - self._server_defaults.keys() - fixed
         """The attributes whose default values are known only to the server.
@@ -103,7 +107,7 @@ class Columns:
         A multi-row INSERT must supply such an attribute either for all rows or for no rows.
         """
         self.null_if_missing = (self.writable - self.ours - self.json_nulls - {*model.keys}) & named(
-            lambda each: each.default is None and each.server_default is None
+            lambda column: column.default is None and column.server_default is None
         )
         """The attributes for which a Session sends None if a new object has no value."""
 
@@ -127,15 +131,22 @@ class Columns:
     def is_deferred(self, names: Names) -> bool:
         """Return whether the model declares an INITIALLY DEFERRED unique constraint on these attributes."""
         columns = {self._model.columns[name] for name in names}
-        constraints = (each for table in self._model.mapper.tables for each in getattr(table, "constraints", ()))
+        constraints = (
+            constraint for table in self._model.mapper.tables for constraint in getattr(table, "constraints", ())
+        )
         return any(
-            _is_unique(each) and columns.issuperset(each.columns) and (each.initially or "").upper() == "DEFERRED"
-            for each in constraints
+            _is_unique(constraint)
+            and columns.issuperset(constraint.columns)
+            and (constraint.initially or "").upper() == "DEFERRED"
+            for constraint in constraints
         )
 
     def names_of(self, attributes: Iterable[Any]) -> list[str]:
         """Return the attribute names, with an empty string for each item that is not an attribute of the model."""
-        return [each.key if issubclass(self._model.model, getattr(each, "class_", type)) else "" for each in attributes]
+        return [
+            attribute.key if issubclass(self._model.model, getattr(attribute, "class_", type)) else ""
+            for attribute in attributes
+        ]
 
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Return the attribute names of the unique key `by`, and whether the key is NULLS NOT DISTINCT.
@@ -148,15 +159,17 @@ class Columns:
             return model.keys, False
         names = self.names_of(attribute_list(by))
         columns = {model.columns.get(name) for name in names}
-        tables: list[Any] = [each for each in model.mapper.tables if isinstance(each, sa.Table)]
-        declared = [each for table in tables for each in (*table.constraints, *table.indexes)]
+        tables: list[Any] = [table for table in model.mapper.tables if isinstance(table, sa.Table)]
+        declared = [constraint for table in tables for constraint in (*table.constraints, *table.indexes)]
         mapped = {column for name in names if name in model.columns for column in model.mapper.attrs[name].columns}
-        keys = [each for each in declared if _is_unique(each) and mapped.issuperset(each.columns)]
+        keys = [
+            constraint for constraint in declared if _is_unique(constraint) and mapped.issuperset(constraint.columns)
+        ]
         if None in columns or not keys:
             raise InvalidInputError(
                 f"by must be attributes of {model.name} that are declared to be unique together", field="by"
             )
-        nulls_count = any(each.dialect_kwargs.get("postgresql_nulls_not_distinct") for each in keys)
+        nulls_count = any(key.dialect_kwargs.get("postgresql_nulls_not_distinct") for key in keys)
         return tuple(dict.fromkeys(names)), nulls_count
 
 
@@ -173,7 +186,7 @@ def _has_constant(column: sa.Column[Any]) -> bool:
     return column.default is not None and column.default.is_scalar
 
 
-def _constant(model: Model[Any], name: str) -> Any:
+def _constant(model: ModelInfo[Any], name: str) -> Any:
     values = model.values[name]
     default = cast("Any", model.columns[name].default)
     return values.received(sa.literal(values.send(default.arg), values.sent_as))
@@ -186,6 +199,6 @@ def _always(value: object) -> Callable[[None], Any]:
 def _is_unique(declared: Any) -> bool:
     """Return whether a constraint or index is unique, is not partial, and covers only plain columns."""
     if isinstance(declared, sa.Index):
-        is_plain = all(isinstance(each, sa.Column) for each in declared.expressions)
+        is_plain = all(isinstance(expression, sa.Column) for expression in declared.expressions)
         return declared.unique and is_plain and declared.dialect_kwargs.get("postgresql_where") is None
     return isinstance(declared, (sa.UniqueConstraint, sa.PrimaryKeyConstraint)) and len(declared.columns) > 0

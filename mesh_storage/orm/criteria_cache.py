@@ -90,9 +90,9 @@ class Query:
         self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
         self.statement = _statement(str(compiled), **self._kind)
         self._processors = {
-            compiled.escaped_bind_names.get(name, name): _processor(each.type)
-            for each, name in compiled.bind_names.items()
-            if not each.required and not each.expanding
+            compiled.escaped_bind_names.get(name, name): _processor(parameter.type)
+            for parameter, name in compiled.bind_names.items()
+            if not parameter.required and not parameter.expanding
         }
 
     def bound(self, parameters: Parameters, form: Any = None) -> Bound:
@@ -106,7 +106,7 @@ class Query:
 
     @cached_property
     def _fixed(self) -> Parameters:
-        required = {name: None for each, name in self._compiled.bind_names.items() if each.required}
+        required = {name: None for parameter, name in self._compiled.bind_names.items() if parameter.required}
         return self._bound(required, None)[1]
 
     def _bound(self, parameters: Parameters, form: Any) -> Bound:
@@ -152,8 +152,8 @@ class Expressions:
         order: Any = (
             order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
         )
-        self.order = [_element(order_field, each, "Node.name.desc()") for each in order]
-        self.criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
+        self.order = [_element(order_field, term, "Node.name.desc()") for term in order]
+        self.criteria = [_element("criteria", criterion, "Node.port == 8443") for criterion in criteria]
         self.form = cache_key([*self.order, *self.criteria])
 
     def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
@@ -163,7 +163,7 @@ class Expressions:
         """
         if self.form is None:
             return make()
-        arrays = tuple(_is_uniform(each) for each in self.form.bindparams if each.expanding)
+        arrays = tuple(_is_uniform(parameter) for parameter in self.form.bindparams if parameter.expanding)
         return cached((purpose, len(self.order), self.form.key, arrays), make)
 
     def conditions(self, selected: sa.Select[Any]) -> list[Any]:
@@ -172,9 +172,9 @@ class Expressions:
         Raises:
             InvalidInputError: A criterion is not a boolean condition, or an expression refers to another table.
         """
-        for each in self.criteria:
-            is_empty = isinstance(each, sa.BooleanClauseList) and not len(each)
-            if is_empty or not isinstance(stored_type(each.type), (sa.Boolean, sa.types.NullType)):
+        for criterion in self.criteria:
+            is_empty = isinstance(criterion, sa.BooleanClauseList) and not len(criterion)
+            if is_empty or not isinstance(stored_type(criterion.type), (sa.Boolean, sa.types.NullType)):
                 raise InvalidInputError(
                     "criteria must be conditions such as Node.port == 8443, but one of them is empty or not boolean",
                     field="criteria",
@@ -188,7 +188,7 @@ class Expressions:
                 )
         # Put each criterion in parentheses. SQLAlchemy does not parse literal SQL, so it would not add parentheses
         # around a criterion that contains OR.
-        return [Grouping(with_arrays(each)) for each in self.criteria]
+        return [Grouping(with_arrays(criterion)) for criterion in self.criteria]
 
     def for_session(self, entities: sa.Select[Any]) -> list[Any]:
         """Validate the criteria as the fast path does, and return them as conditions for a Session query.
@@ -198,13 +198,13 @@ class Expressions:
         self.kept(("checked", entities), lambda: bool(self.conditions(entities)))
         criteria = self.criteria
         parameters = self.form.bindparams if self.form else ()
-        for each in parameters:
-            _check_parameter(each)
-        if any(each.expanding for each in parameters):
+        for parameter in parameters:
+            _check_parameter(parameter)
+        if any(parameter.expanding for parameter in parameters):
             criteria = list(map(with_arrays, criteria))
         if any(map(_has_enum_member, parameters)):
             traverse: Any = visitors.replacement_traverse
-            criteria = [traverse(each, {}, _with_enum_values) for each in criteria]
+            criteria = [traverse(criterion, {}, _with_enum_values) for criterion in criteria]
         return list(map(Grouping, criteria))
 
 
@@ -223,7 +223,7 @@ def _has_enum_member(parameter: Any) -> bool:
     """Return whether a parameter contains an enum member that psycopg would send by name instead of by value."""
     members = parameter.value if issubclass(parameter.value.__class__, list) else [parameter.value]
     kind = getattr(parameter.type, "item_type", parameter.type)
-    return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(each, Enum) for each in members)
+    return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(member, Enum) for member in members)
 
 
 def _with_enum_values(element: Any) -> Any:

@@ -15,13 +15,13 @@ from sqlalchemy.sql.base import ExecutableOption
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
 from mesh_storage.orm.criteria_cache import Bound, Query, cached
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import Row
 from mesh_storage.tables import validation
 
 
-def checked_load(model: Model[Any], load: Any) -> list[Any]:
+def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:
     """Validate the `load` argument, and return its items as `RelationshipProperty` objects and loader options.
 
     Raises:
@@ -29,11 +29,15 @@ def checked_load(model: Model[Any], load: Any) -> list[Any]:
     """
     given = validation.many("load", [load] if hasattr(load, "property") or isinstance(load, ExecutableOption) else load)
     items: list[Any] = [
-        each if isinstance(each, ExecutableOption) else getattr(each, "property", each) for each in given
+        item if isinstance(item, ExecutableOption) else getattr(item, "property", item) for item in given
     ]
-    loadable = [each for each in model.mapper.relationships if each.lazy not in ("dynamic", "write_only")]
-    if any(not isinstance(each, ExecutableOption) and each not in loadable for each in items):
-        choice = ", ".join(f"{model.name}.{each.key}" for each in loadable) or "it has none"
+    loadable = [
+        relationship
+        for relationship in model.mapper.relationships
+        if relationship.lazy not in ("dynamic", "write_only")
+    ]
+    if any(not isinstance(item, ExecutableOption) and item not in loadable for item in items):
+        choice = ", ".join(f"{model.name}.{relationship.key}" for relationship in loadable) or "it has none"
         raise InvalidInputError(
             f"load must be loader options, or loadable relationships of {model.name}: {choice}",
             field="load",
@@ -44,16 +48,16 @@ def checked_load(model: Model[Any], load: Any) -> list[Any]:
 class Related:
     """Loads one relationship of a model for many parent objects."""
 
-    def __init__(self, model: Model[Any], relationship: RelationshipProperty[Any]) -> None:
+    def __init__(self, model: ModelInfo[Any], relationship: RelationshipProperty[Any]) -> None:
         self._model = model
         self._relationship = relationship
-        self._target: Model[Any] = model_of(relationship.mapper.class_)
+        self._target: ModelInfo[Any] = model_of(relationship.mapper.class_)
 
     def select(self, entities: Sequence[Any]) -> Bound:
         """Return the query for the related rows. Each row ends with the index of its parent in `entities`."""
         model = self._model
         keys = {
-            internal("key", n): [model.values[name].send(vars(each)[name]) for each in entities]
+            internal("key", n): [model.values[name].send(vars(entity)[name]) for entity in entities]
             for n, name in enumerate(model.keys)
         }
         return cached((model, self._relationship), self._query).bound({NUMBER: list(range(len(entities))), **keys})
@@ -78,8 +82,8 @@ class Related:
         values = {internal("key", number): model.values[name] for number, name in enumerate(model.keys)}
         parents = numbered_rows(values)
         key_matches = [
-            getattr(parent, name) == each.received(parents.c[key])
-            for name, (key, each) in zip(model.keys, values.items(), strict=True)
+            getattr(parent, name) == codec.received(parents.c[key])
+            for name, (key, codec) in zip(model.keys, values.items(), strict=True)
         ]
         rows = sa.select(*self._target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
         rows = rows.join(parents, sa.and_(*key_matches)).join(getattr(parent, self._relationship.key))

@@ -13,13 +13,13 @@ from typing import Any
 import psycopg
 
 from mesh_storage.errors import QUOTED, InvalidInputError
-from mesh_storage.orm.column_codecs import Values
+from mesh_storage.orm.column_codecs import ColumnCodec
 
 _DATA_EXCEPTION = "22"
 
 
 def with_field(
-    error: InvalidInputError, columns: Mapping[str, Values], rows: Sequence[Mapping[str, Any]]
+    error: InvalidInputError, columns: Mapping[str, ColumnCodec], rows: Sequence[Mapping[str, Any]]
 ) -> InvalidInputError | None:
     """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
     cause = error.__cause__

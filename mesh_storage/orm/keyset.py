@@ -22,7 +22,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 from mesh_storage.orm.column_codecs import stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cache_key, with_arrays
-from mesh_storage.orm.model_info import ForUpdate, M, Model
+from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.tables import pagination
@@ -93,13 +93,13 @@ def _key(element: Any) -> _Key:
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
 
 
-def _resolve_names(model: Model[Any], order_by: Any) -> list[Any]:
+def _resolve_names(model: ModelInfo[Any], order_by: Any) -> list[Any]:
     """Return the terms of a sort order, with attributes in place of their names."""
     terms = order_by if issubclass(order_by.__class__, (tuple, list)) else (order_by,)
     return [_find_attribute(model, term) if isinstance(term, str) else term for term in terms]
 
 
-def _find_attribute(model: Model[Any], name: str) -> Any:
+def _find_attribute(model: ModelInfo[Any], name: str) -> Any:
     mapper = model.mapper
     is_sortable = (
         name in mapper.column_attrs
@@ -121,11 +121,11 @@ def _check_continuable(element: Any) -> None:
     kind = stored_type(element.type)
     parts: list[Any] = list(visitors.iterate(element))
     if (
-        not any(isinstance(each, sa.Column) for each in parts)
+        not any(isinstance(part, sa.Column) for part in parts)
         or any(
-            isinstance(each, sa.Over) or _VOLATILE_FUNCTIONS.fullmatch(str(getattr(each, "name", "")))
-            for each in parts
-            if not isinstance(each, sa.Column)
+            isinstance(part, sa.Over) or _VOLATILE_FUNCTIONS.fullmatch(str(getattr(part, "name", "")))
+            for part in parts
+            if not isinstance(part, sa.Column)
         )
         or isinstance(element, sa.Tuple)
         or (isinstance(kind, (sa.JSON, HSTORE)) and not isinstance(kind, JSONB))
@@ -191,7 +191,7 @@ class Listing(Generic[M]):
 
     def __init__(
         self,
-        model: Model[M],
+        model: ModelInfo[M],
         criteria: Iterable[Any],
         order_by: Any,
         selected: Rows | None = None,
@@ -217,7 +217,7 @@ class Listing(Generic[M]):
         # Parameter values are part of the sort order. For example, sorting by a different JSON key gives a different
         # order.
         if values:
-            self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
+            self._order += repr([parameter.effective_value for parameter in expressions.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
 
     def page(self, place: KeysetPosition | None, limit: int) -> Bound:
@@ -284,7 +284,7 @@ class Listing(Generic[M]):
         if (
             len(place) != self._width
             or mark not in self._accepted_marks(place)
-            or any(isinstance(each, int) for each in place)
+            or any(isinstance(value, int) for value in place)
         ):
             raise InvalidInputError(
                 "after is a cursor from another listing: pass the same order and filters again",
@@ -310,7 +310,7 @@ class Listing(Generic[M]):
         return "page"
 
     def _keys(self, ties: Sequence[Any] = ()) -> list[_Key]:
-        keys = [_key(with_arrays(each)) for each in self._expressions.order]
+        keys = [_key(with_arrays(term)) for term in self._expressions.order]
         named = {key.element for key in keys}
         descending = bool(keys) and keys[-1].descending
         return keys + [_Key(column, descending) for column in ties or self.model.ties if column not in named]

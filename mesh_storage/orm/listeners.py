@@ -12,7 +12,7 @@ from mesh_storage.orm.allowlist_extensions import ignores_model
 READS, WRITES, DELETES = ALL_CALLS = "reads", "writes", "deletes"
 
 
-class Obstacles:
+class FallbackReasons:
     """Tracks the model features and event listeners that force reads, writes or deletes to use a Session."""
 
     def __init__(self) -> None:

@@ -16,10 +16,10 @@ from sqlalchemy.sql import visitors
 from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, is_labels, public_name, unlisted
 from mesh_storage.models.name_collisions import check_declared
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.allowlist_types import has_fast_type
-from mesh_storage.orm.column_codecs import Values, reader, stored_type
+from mesh_storage.orm.column_codecs import ColumnCodec, reader, stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached
 from mesh_storage.orm.equal_children import protect_equal_children
 from mesh_storage.orm.sql_aliases import internal
@@ -36,7 +36,7 @@ ForUpdate: TypeAlias = bool | Literal["skip_locked"]
 """Whether a read locks its rows until the transaction ends. `"skip_locked"` also skips rows that are already locked."""
 
 
-class Model(Generic[M]):
+class ModelInfo(Generic[M]):
     """Metadata and fast-path statements for a mapped class. The fast path supports only single-table classes."""
 
     def __init__(self, model: type[M], mapper: Mapper[Any]) -> None:
@@ -50,31 +50,33 @@ class Model(Generic[M]):
         self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
         self.can_lock = issubclass(type(mapper.selectable), (sa.Table, sa.Join))
         """False if the class is selected from a subquery, such as the UNION used for concrete inheritance."""
-        mapped: dict[str, Any] = {each.key: each.columns[0] for each in mapper.column_attrs}
+        mapped: dict[str, Any] = {attribute.key: attribute.columns[0] for attribute in mapper.column_attrs}
         self.columns: dict[str, sa.Column[Any]] = {
             name: column
             for name, column in mapped.items()
             if any(table.c.contains_column(column) for table in (mapper.persist_selectable, *mapper.tables))
         }
         """The model's table columns, keyed by attribute name."""
-        self.computed = {name: each for name, each in mapped.items() if name not in self.columns}
+        self.computed = {name: column for name, column in mapped.items() if name not in self.columns}
         """The SQL expressions of the model's `column_property` attributes."""
         self._read = self.columns | self.computed
         self.unlisted = deferred_names(cast("Any", model))
         self.keys = tuple(mapper.get_property_by_column(column).key for column in mapper.primary_key)
         self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
         """The primary key columns, which break ties in a sort order."""
-        self.values = {name: _values(f"{self.name}.{public_name(name)}", each) for name, each in self.columns.items()}
-        self.checked_columns = {name for name, each in self.columns.items() if has_fast_type(each.type)}
+        self.values = {
+            name: _values(f"{self.name}.{public_name(name)}", column) for name, column in self.columns.items()
+        }
+        self.checked_columns = {name for name, column in self.columns.items() if has_fast_type(column.type)}
         """The attributes whose values the library can validate."""
         self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
         self.documents = [
             name
-            for name, each in self.columns.items()
-            if mutation_tracking.is_mutable_type(stored_type(each.type)) and not is_labels(each)
+            for name, column in self.columns.items()
+            if mutation_tracking.is_mutable_type(stored_type(column.type)) and not is_labels(column)
         ]
         """The attributes whose values can be mutated in place, such as JSON and arrays. Labels track themselves."""
-        self.python_defaults = {name for name, each in self.columns.items() if _has_python_default(each)}
+        self.python_defaults = {name for name, column in self.columns.items() if _has_python_default(column)}
         generator = mapper.version_id_generator if mapper.version_id_col is not None else None
         self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
         """Whether the model has a version column that uses SQLAlchemy's default integer counter."""
@@ -85,15 +87,15 @@ class Model(Generic[M]):
         """A Core SELECT of all the model's rows."""
         self.entities: Rows = sa.select(cast("Any", model))
         """An ORM SELECT of all the model's objects, for use with a Session."""
-        tables = frozenset(table.name for each in mapper.self_and_descendants for table in each.tables)
-        self.read_footprint, self.write_footprint = (_footprint(tables, writes=each) for each in (False, True))
+        tables = frozenset(table.name for descendant in mapper.self_and_descendants for table in descendant.tables)
+        self.read_footprint, self.write_footprint = (_footprint(tables, writes=writes) for writes in (False, True))
         """Placeholder statements that describe a read or a write through a Session, and name the tables involved."""
 
     @cached_property
     def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
         if self.is_binary:
             return [(number, decode_labels) for number, column in enumerate(self._read.values()) if is_labels(column)]
-        readers = [reader(each.type) for each in self._read.values()]
+        readers = [reader(column.type) for column in self._read.values()]
         return [(number, read) for number, read in enumerate(readers) if read is not None]
 
     @cached_property
@@ -162,7 +164,7 @@ class Model(Generic[M]):
         # The fast path cannot bind a primary key of this type, so the call will use a Session.
         if not self.checked_columns.issuperset(self.keys):
             return {}
-        sent = {internal("key", number): each.send(key[number]) for number, each in enumerate(self._keys)}
+        sent = {internal("key", number): codec.send(key[number]) for number, codec in enumerate(self._keys)}
         identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
         return sent | {IDENTITIES: None if None in identity else (identity,)}
 
@@ -199,14 +201,14 @@ class Model(Generic[M]):
 
     def no_match(self, criteria: Sequence[Any]) -> NotFoundError:
         """Return the error for criteria that match no row. The message names the attributes, but no SQL or values."""
-        used = {each for criterion in Expressions(criteria).criteria for each in visitors.iterate(criterion)}
-        names = ", ".join(f"{self.name}.{public_name(name)}" for name, each in self._read.items() if each in used)
+        used = {element for criterion in Expressions(criteria).criteria for element in visitors.iterate(criterion)}
+        names = ", ".join(f"{self.name}.{public_name(name)}" for name, column in self._read.items() if column in used)
         return NotFoundError(
             self.name, names, message=f"no {self.name} matches the criteria{f' on {names}' if names else ''}"
         )
 
     def _may_show(self, key: Sequence[Any]) -> bool:
-        return LIBRARY_OBJECTS.issuperset(self.ties) or all(isinstance(each, int) for each in key)
+        return LIBRARY_OBJECTS.issuperset(self.ties) or all(isinstance(part, int) for part in key)
 
     @cached_property
     def _has_plain_key(self) -> bool:
@@ -216,7 +218,7 @@ class Model(Generic[M]):
     def has_key(self) -> sa.ColumnElement[bool]:
         """The WHERE condition that matches the primary key parameters returned by `key`."""
         sent = [
-            each.received(sa.bindparam(internal("key", n), type_=each.sent_as)) for n, each in enumerate(self._keys)
+            codec.received(sa.bindparam(internal("key", n), type_=codec.sent_as)) for n, codec in enumerate(self._keys)
         ]
         return sa.and_(*(self.columns[name] == value for name, value in zip(self.keys, sent, strict=True)))
 
@@ -261,14 +263,14 @@ class Model(Generic[M]):
         if not self.checked_columns.issuperset(self.keys):
             return sa.tuple_(*attributes).in_(keys)
         columns = [
-            list(map(values.send, each)) for values, each in zip(self._keys, zip(*keys, strict=True), strict=True)
+            list(map(values.send, parts)) for values, parts in zip(self._keys, zip(*keys, strict=True), strict=True)
         ]
         if self._has_plain_key:
             return attributes[0].in_(columns[0])
         names = [internal("key", number) for number in range(len(columns))]
         arrays = (values.array(name, sent) for values, name, sent in zip(self._keys, names, columns, strict=True))
         given = sa.func.unnest(*arrays).table_valued(*names, name=internal("keys")).render_derived()
-        return sa.tuple_(*attributes).in_(sa.select(*map(Values.received, self._keys, given.c)))
+        return sa.tuple_(*attributes).in_(sa.select(*map(ColumnCodec.received, self._keys, given.c)))
 
     def canonical_key(self, key: Sequence[Any]) -> Identity:
         """Normalize a primary key so that equivalent values, such as a UUID and its string form, compare equal."""
@@ -281,7 +283,9 @@ class Model(Generic[M]):
         values = {"name": validation.text("name", name, 255), **others}
 
         def make() -> Query:
-            return self.query(self.selected.where(*(self.columns[each] == sa.bindparam(each) for each in values)))
+            return self.query(
+                self.selected.where(*(self.columns[attribute] == sa.bindparam(attribute) for attribute in values))
+            )
 
         return cached((self, "named", *others), make).bound(values)
 
@@ -304,7 +308,9 @@ class Model(Generic[M]):
             return iter(())
         values = rows if self.is_binary else self.read(rows)
         entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(values)
-        return map(self._loaded, entities) if self.documents or self.computed or self._listens("load") else entities
+        return (
+            map(self._load_object, entities) if self.documents or self.computed or self._listens("load") else entities
+        )
 
     def one(self, row: Row) -> M:
         return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
@@ -331,7 +337,7 @@ class Model(Generic[M]):
         for name in self.unlisted & values.keys():
             setattr(entity, unlisted(name), values.pop(name))
 
-    def _loaded(self, entity: M) -> M:
+    def _load_object(self, entity: M) -> M:
         if self._listens("load"):
             self.mapper.class_manager.dispatch.load(instance_state(entity), None)
         if self.documents:
@@ -395,19 +401,19 @@ def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
     return sent if _has_canonical_form(kind) else None
 
 
-def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> Values:
+def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> ColumnCodec:
     if is_labels(column):
-        return Values(field, column, validation.Check(partial(encode_labels, field)))
+        return ColumnCodec(field, column, validation.Check(partial(encode_labels, field)))
     check = validation.of_key if is_key else validation.of_column
     is_json = isinstance(column.type, sa.JSON)
-    return Values(field, column, check(field, column) if column in LIBRARY_OBJECTS and not is_json else None)
+    return ColumnCodec(field, column, check(field, column) if column in LIBRARY_OBJECTS and not is_json else None)
 
 
-_MODELS: dict[object, Model[Any]] = {}
+_MODELS: dict[object, ModelInfo[Any]] = {}
 
 
-def model_of(model: type[M]) -> Model[M]:
-    """Return the cached `Model` for a mapped class.
+def model_of(model: type[M]) -> ModelInfo[M]:
+    """Return the cached `ModelInfo` for a mapped class.
 
     Raises:
         InvalidInputError: `model` is not a mapped class.
@@ -424,4 +430,4 @@ def model_of(model: type[M]) -> Model[M]:
         raise InvalidInputError(f"{model.__name__} is not mapped: it needs a table and a primary key", field="model")
     for table in mapper.tables:
         check_declared(table)
-    return _MODELS.setdefault(model, Model(model, mapper))
+    return _MODELS.setdefault(model, ModelInfo(model, mapper))

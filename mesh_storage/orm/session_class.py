@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.allowlist_extensions import only_delegates
-from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, Obstacles
+from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, FallbackReasons
 
 if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
@@ -56,7 +56,7 @@ SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
 """Maps each Session event to the calls (reads, writes or deletes) that need a Session if the event has a listener."""
 
 
-class SessionFactory(Obstacles):
+class SessionFactory(FallbackReasons):
     """Creates instances of the application's Session class.
 
     The factory also tracks the customizations of that class that disable the fast path.
@@ -71,17 +71,17 @@ class SessionFactory(Obstacles):
         super().__init__()
         self._class, options = _resolve(Session if given is None else given)
         self._options = {name: value for name, value in options.items() if name not in _SET_BY_UNIT_OF_WORK}
-        subclasses = [each for each in self._class.__mro__ if each not in Session.__mro__]
+        subclasses = [base for base in self._class.__mro__ if base not in Session.__mro__]
         overridden = {
             name
-            for each in subclasses
-            for name, method in vars(each).items()
+            for subclass in subclasses
+            for name, method in vars(subclass).items()
             if callable(getattr(Session, name, None)) and not only_delegates(method)
         }
         for name in sorted(overridden - {"__class__", "__init__"}):
             self.add(f"session class overrides {name}", ALL_CALLS)
         # A custom constructor may register listeners on the instance.
-        if any("__init__" in vars(each) for each in subclasses):
+        if any("__init__" in vars(subclass) for subclass in subclasses):
             self.add("session class has a constructor", ALL_CALLS)
         for name in sorted(self._options.keys() - _FAST_OPTIONS):
             self.add(f"session option {name}", ALL_CALLS)
@@ -91,7 +91,7 @@ class SessionFactory(Obstacles):
     def create(self, library_class: type[S], *args: object, **options: object) -> S:
         """Create a session whose class inherits from both `library_class` and the application's Session class."""
         fixed = {"expire_on_commit": False, "join_transaction_mode": "rollback_only"}
-        combined: Any = _combined(cast("Any", library_class), cast("Any", self._class))
+        combined: Any = _combine_classes(cast("Any", library_class), cast("Any", self._class))
         session: S = combined(*args, **self._options | fixed | options)
         return session
 
@@ -118,7 +118,7 @@ def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
 
 
 @cache
-def _combined(library_class: type, application_class: type) -> type:
+def _combine_classes(library_class: type, application_class: type) -> type:
     if application_class is Session:
         return library_class
     return type(application_class.__name__, (library_class, application_class), {})

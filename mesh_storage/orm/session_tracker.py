@@ -119,13 +119,13 @@ class SessionTracker:
     def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
         classes = self._identity_classes(statement) if identities else ()
         stored: Any = self._session.identity_map
-        entities = (stored.get((model, each, None)) for model in classes for each in identities)
-        return [each for each in entities if each is not None]
+        entities = (stored.get((model, identity, None)) for model in classes for identity in identities)
+        return [entity for entity in entities if entity is not None]
 
     def _identity_classes(self, statement: Statement) -> set[type]:
         """Return the classes under which the session's identity map stores objects from a statement's tables."""
-        mappers = (each for each in self._mappers if any(table.name in statement.tables for table in each.tables))
-        return {each.identity_key_from_primary_key(())[0] for each in mappers}
+        mappers = (known for known in self._mappers if any(table.name in statement.tables for table in known.tables))
+        return {mapper.identity_key_from_primary_key(())[0] for mapper in mappers}
 
     def read_again(self, entities: Collection[Any]) -> None:
         """Reload the objects' columns, and expunge objects whose rows have been deleted."""
@@ -141,18 +141,18 @@ def _loaded_columns(state: InstanceState[Any]) -> list[str]:
     """Return the attributes to reload. Expired attributes are skipped, because they are loaded on next access."""
     attributes = state.mapper.column_attrs
     return [
-        each.key
-        for each in attributes
-        if each.key not in state.expired_attributes and (each.key in state.dict or not each.deferred)
+        attribute.key
+        for attribute in attributes
+        if attribute.key not in state.expired_attributes and (attribute.key in state.dict or not attribute.deferred)
     ]
 
 
 @cache
 def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
     return tuple(
-        each.key
-        for each in mapper.column_attrs
-        if isinstance(each.columns[0].type, JSON) and not is_labels(each.columns[0])
+        attribute.key
+        for attribute in mapper.column_attrs
+        if isinstance(attribute.columns[0].type, JSON) and not is_labels(attribute.columns[0])
     )
 
 
@@ -187,7 +187,7 @@ def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
     if any(isinstance(option, LoaderCriteriaOption) for option in statement._with_options):  # noqa: SLF001
         return True
     computed = (column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column))
-    return any(_mentions(each, columns) for part in (statement, *computed) for each in visitors.iterate(part))
+    return any(_mentions(element, columns) for part in (statement, *computed) for element in visitors.iterate(part))
 
 
 def _mentions(element: object, columns: Collection[str]) -> bool:

@@ -14,7 +14,7 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.column_codecs import NUMBER, dialect, numbered_rows
 from mesh_storage.orm.column_defaults import Columns, Names
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, cached, with_arrays
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
 
@@ -48,16 +48,16 @@ class Deferrable(IntEnum):
     KEY = -2
 
 
-class Writing:
+class WriteStatements:
     """Builds the statements that write a model's rows and return the written columns."""
 
-    def __init__(self, model: Model[Any], columns: Columns) -> None:
+    def __init__(self, model: ModelInfo[Any], columns: Columns) -> None:
         self._model = model
         self._set_by = columns
         self._numbers = {name: internal("value", number) for number, name in enumerate(model.columns)}
         # Use a lightweight `sa.table()`. With the mapped `Table`, SQLAlchemy would also write defaults for columns that
         # subclasses added.
-        self._columns = {name: sa.column(each.name, each.type) for name, each in model.columns.items()}
+        self._columns = {name: sa.column(column.name, column.type) for name, column in model.columns.items()}
         self._table = sa.table(model.table.name, *self._columns.values(), schema=model.table.schema)
 
     def insert(self, rows: Sequence[Sent], *, skip_existing: bool = False, by: Names = ()) -> Bound:
@@ -92,9 +92,9 @@ class Writing:
             # Nodes can then be inserted even if a migration has not yet added the table's newest column.
             returned = [
                 sa.null().label(None)
-                if each in LIBRARY_OBJECTS and name not in values and each.server_default is None
+                if column in LIBRARY_OBJECTS and name not in values and column.server_default is None
                 else self._columns[name]
-                for name, each in self._model.columns.items()
+                for name, column in self._model.columns.items()
             ]
             if skip_existing:
                 added = added.on_conflict_do_nothing(None, [self._columns[name] for name in by] or None)
@@ -123,7 +123,7 @@ class Writing:
                 return model.query(
                     sa.select(*self._columns.values()).where(condition), writes=True, returned=model.identities
                 )
-            return self._query(self._setting(self._input(names, many=False)[1]).where(condition), many=False)
+            return self._query(self._build_update(self._input(names, many=False)[1]).where(condition), many=False)
 
         parameters = self._parameters(names, [values], many=False) | model.key(key)
         if version is not None:
@@ -145,7 +145,7 @@ class Writing:
             columns = {model.columns[name]: value for name, value in assigned.items()}
             # Set each column that has an `onupdate` to itself. SQLAlchemy would otherwise apply the `onupdate` of
             # columns that a subclass added to the table.
-            kept_as_is = {each: each for each in model.table.columns if each.onupdate is not None}
+            kept_as_is = {column: column for column in model.table.columns if column.onupdate is not None}
             update = sa.update(model.table).where(*conditions).values(kept_as_is | columns)
             return model.writing(update, given.form, returns_keys=returns_keys)
 
@@ -162,7 +162,7 @@ class Writing:
         known, names = self._split(rows[0], by)
 
         def make() -> Query:
-            stored, values = self._matching(by, known, names)
+            stored, values = self._join_stored(by, known, names)
             differs = sa.or_(sa.false(), *(_differs(self._model.columns[name], values[name]) for name in names))
             selected = stored.with_only_columns(*self._model.columns.values(), differs, *stored.selected_columns)
             return self._model.query(self._with_deferrable_check(selected, by), writes=True, of_arrays=True)
@@ -189,7 +189,7 @@ class Writing:
         model = self._model
 
         def make() -> Query:
-            stored, values = self._matching(by, known, names)
+            stored, values = self._join_stored(by, known, names)
             keys = [model.columns[name] for name in model.keys]
             columns = [*(values[name].label(self._numbers[name]) for name in names), *(key.label(None) for key in keys)]
             locking = stored.add_columns(*columns).order_by(*keys).with_for_update(of=model.table, key_share=True)
@@ -197,7 +197,7 @@ class Writing:
             key_matches = [
                 self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)
             ]
-            replaced = self._setting(dict(zip(names, locked, strict=False))).where(*key_matches)
+            replaced = self._build_update(dict(zip(names, locked, strict=False))).where(*key_matches)
             return self._query(replaced, number, many=True)
 
         parameters = self._parameters(known + names, rows, many=True) | {IDENTITIES: model.identities(compared)}
@@ -213,7 +213,7 @@ class Writing:
             return selected
         name = sa.literal(dialect().identifier_preparer.format_table(table).replace("%%", "%"), sa.Text)
         is_of_table = _ATTRIBUTES.c.attrelid == _INDEXES.c.indrelid
-        is_other = _ATTRIBUTES.c.attname.not_in([sa.literal(self._model.columns[each].name) for each in by])
+        is_other = _ATTRIBUTES.c.attname.not_in([sa.literal(self._model.columns[key_name].name) for key_name in by])
         has_other_column = sa.exists().where(is_of_table, is_other, _ATTRIBUTES.c.attnum == sa.any_(_INDEXES.c.indkey))
         kind = sa.case(
             (has_other_column, sa.literal_column(str(Deferrable.OTHER.value), sa.Integer)),
@@ -231,7 +231,7 @@ class Writing:
         """Return the names of a row's key attributes that are not None, and the names of its non-key attributes."""
         return tuple(name for name in by if row[name] is not None), self._in_order(row.keys() - by)
 
-    def _matching(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
+    def _join_stored(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
         """Return a query that joins the input rows to the stored rows, and an SQL expression for each input attribute.
 
         The query selects the row number of each input row that has a matching stored row.
@@ -242,10 +242,10 @@ class Writing:
         numbers = self._model.selected.with_only_columns(source.c[NUMBER])
         return numbers.join_from(self._model.table, source, sa.and_(*key_matches)), values
 
-    def _setting(self, values: Mapping[str, Any]) -> sa.Update:
+    def _build_update(self, values: Mapping[str, Any]) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
         return sa.update(self._table).values(
-            {self._columns[name]: each for name, each in {**renewed, **values}.items()}
+            {self._columns[name]: value for name, value in {**renewed, **values}.items()}
         )
 
     def _as_own(self, expression: Any) -> Any:
@@ -263,7 +263,7 @@ class Writing:
         columns = {self._numbers[name]: values[name] for name in names}
         source = numbered_rows(columns, map(self._flag, flags))
         sent: Any = (
-            source.c if many else {name: sa.bindparam(name, type_=each.sent_as) for name, each in columns.items()}
+            source.c if many else {name: sa.bindparam(name, type_=column.sent_as) for name, column in columns.items()}
         )
         return source, {name: values[name].received(sent[self._numbers[name]]) for name in names}
 
@@ -278,7 +278,7 @@ class Writing:
         columns = {self._numbers[name]: [row.get(name) for row in rows] for name in names}
         # Send an all-NULL column as an empty array, because psycopg cannot infer its type. `unnest` pads the column
         # with NULLs.
-        arrays = {name: [] if each.count(None) == len(each) else each for name, each in columns.items()}
+        arrays = {name: [] if column.count(None) == len(column) else column for name, column in columns.items()}
         return {IDENTITIES: (), NUMBER: list(range(len(rows))), **arrays}
 
     def _query(self, written: Any, *others: Any, many: bool) -> Query:

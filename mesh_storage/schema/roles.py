@@ -77,7 +77,7 @@ def grants_on(
 ) -> tuple[str, ...]:
     maintainer = service if maintainer is None else maintainer
     named = {"service": service, "reader": reader, "maintainer": maintainer}
-    names = list(dict.fromkeys(_checked(field, name) for field, name in named.items() if name is not None))
+    names = list(dict.fromkeys(_check_name(field, name) for field, name in named.items() if name is not None))
     if not names:
         raise InvalidInputError(
             "specify at least one role: service, reader or maintainer (--service, --reader or --maintainer)",
@@ -97,7 +97,7 @@ def grants_on(
         relations = Relations.find(connection, location.namespace, app_tables.names_in(Base.metadata), [*tables])
         roles: list[Role] = []
         for name in names:
-            needed = required_privileges.together(*(kind for kind, holder in kinds if holder == name))
+            needed = required_privileges.merge_grants(*(kind for kind, holder in kinds if holder == name))
             roles.append(Role(connection, relations, name, needed, writes={reader: False, service: True}.get(name)))
         statements = tuple(statement for role in roles for statement in role.statements())
         if apply:
@@ -143,7 +143,7 @@ def _warn_of_unnamed_tables(connection: Driver, service: str) -> None:
             )
 
 
-def _checked(field: str, name: object) -> str:
+def _check_name(field: str, name: object) -> str:
     if (
         not isinstance(name, str)
         or not 0 < len(name.encode(errors="replace")) <= _MAX_NAME_BYTES

@@ -103,7 +103,7 @@ def _locate(connection: Connection) -> Location:
             "USAGE on it"
         )
     marked = next((namespace for namespace, relations in path.items() if VERSION_TABLE in relations), None)
-    namespace = marked or _unmarked(path)
+    namespace = marked or _find_unversioned_schema(path)
     library_entries = {name: oid for name, oid in path[namespace].items() if name in SINCE or name == VERSION_TABLE}
     if marked:
         location = Location(
@@ -201,7 +201,7 @@ def _revision(connection: Connection, namespace: str, existing: Collection[str])
     return (revision if known else oldest), oldest
 
 
-def _resolved(path: _Path) -> dict[str, str]:
+def _resolve_schemas(path: _Path) -> dict[str, str]:
     """Return the schema that each unqualified name resolves to."""
     candidates = {name: [namespace for namespace in path if name in path[namespace]] for name in TABLES}
     return {name: namespaces[0] for name, namespaces in candidates.items() if namespaces}
@@ -212,7 +212,7 @@ def _check_marked(path: _Path, location: Location) -> None:
     order = list(path)
     misplaced = {
         name: namespace
-        for name, namespace in _resolved(path).items()
+        for name, namespace in _resolve_schemas(path).items()
         if order.index(namespace) < order.index(location.namespace)
         or (namespace != location.namespace and name in location.missing)
     }
@@ -224,10 +224,10 @@ def _check_marked(path: _Path, location: Location) -> None:
         )
 
 
-def _unmarked(path: _Path) -> str:
+def _find_unversioned_schema(path: _Path) -> str:
     """Return the schema that contains the library tables when there is no version table."""
     current, *_ = path
-    resolved = _resolved(path)
+    resolved = _resolve_schemas(path)
     namespaces = {*resolved.values()}
     if not namespaces or namespaces == {current}:
         return current

@@ -90,7 +90,7 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
         if quote not in ("'", '"') and re.search(rf"\s{prefix}", value, re.IGNORECASE):
             raise _UnreadableError(f"line {number} mentions two settings; put each setting on a separate line")
         if "$" in value and quote != "'":
-            value = _expanded(name, value, text, number)
+            value = _expand(name, value, text, number)
         if _CONTROL.search(value):
             raise _UnreadableError(
                 f"line {number} has a control character or a backslash escape for one; put the value in single quotes"
@@ -99,7 +99,7 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
     return variables
 
 
-def _expanded(name: str, value: str, text: str, number: int) -> str:
+def _expand(name: str, value: str, text: str, number: int) -> str:
     """Expand the `${NAME}` references in a value, as a shell would."""
     file_values = dotenv_values(stream=io.StringIO(text))
     known: Mapping[str, str | None] = {**os.environ, **file_values}

@@ -66,17 +66,17 @@ def misnamed_url(known: Collection[str], prefix: str) -> str | None:
 def unknown(names: Iterable[str], known: Collection[str]) -> str | None:
     """Return an error message for arguments that are not settings, or None if all arguments are valid."""
     wrong = sorted(name for name in names if name not in known and not name.startswith("_"))
-    return f"invalid setting {_described(wrong, known)}" if wrong else None
+    return f"invalid setting {_describe_problems(wrong, known)}" if wrong else None
 
 
 @cache
 def _warn(names: tuple[str, ...], known: frozenset[str], prefix: str) -> None:
     """Warn about unknown variables only once, even if the settings are read repeatedly."""
-    described = _described(names, {name.upper() for name in known}, prefix)
+    described = _describe_problems(names, {name.upper() for name in known}, prefix)
     logger.warning("ignored variables: %s", described, extra={"event": "settings", "variables": list(names)})
 
 
-def _described(names: Iterable[str], known: Collection[str], prefix: str = "") -> str:
+def _describe_problems(names: Iterable[str], known: Collection[str], prefix: str = "") -> str:
     problems: list[str] = []
     for name in names:
         close = difflib.get_close_matches(name, known, n=1)

@@ -123,7 +123,7 @@ def run_gracefully(work: Callable[[], T], _ending: Callable[[], None]) -> T:
     return work()
 
 
-class Turn:
+class Wakeup:
     """A one-shot signal between threads. It uses a plain lock, so that a signal handler can safely send it."""
 
     def __init__(self) -> None:

@@ -24,10 +24,11 @@ from mesh_storage.postgres.connect.conninfo import login
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction.options import DEFAULT_OPTIONS, Durability, Isolation, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
+from mesh_storage.sync.blocking_calls import lazy_class, open_storage, run_with_progress
 from mesh_storage.sync.callbacks import call_work, check_handler, check_work
 from mesh_storage.sync.concurrency import call_blocking, run_to_end
 from mesh_storage.sync.concurrent_consumer import ConcurrentConsumer
@@ -39,7 +40,6 @@ from mesh_storage.sync.health import check_health
 from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.mirror import Mirror
-from mesh_storage.sync.open_and_backup import lazy_class, open_storage, run_with_progress
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
 from mesh_storage.sync.task_loop import TaskLoop
@@ -482,7 +482,7 @@ class MeshStorage(StorageView):
         from mesh_storage.sync.cache.repositories import Cached
 
         cache = Cached(Reader(self, self._pool, redis_url, max_age=max_age, poll=poll))
-        self._caches = [*(each for each in self._caches if not each.closed), cache]
+        self._caches = [*(cache for cache in self._caches if not cache.closed), cache]
         return cache
 
     def consume(
@@ -720,7 +720,7 @@ class MeshStorage(StorageView):
         """Return the context manager for a unit of work. Default options skip validation."""
         is_usual = isolation is None and timeout is None and lease is None and position is False
         if is_usual and durability == "strict" and type(read_only) is bool:
-            options = USUAL[read_only]
+            options = DEFAULT_OPTIONS[read_only]
         else:
             if lease is not None and not hasattr(lease, "fence"):
                 raise InvalidInputError(f"lease must be a lease, not {type(lease).__name__}", field="lease")

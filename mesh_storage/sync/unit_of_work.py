@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.model_info import M, ModelInfo, model_of
 from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 from mesh_storage.sync.concurrency import for_caller, uninterrupted
 from mesh_storage.sync.instrumented_repository import InstrumentedRepository
@@ -45,7 +45,7 @@ _REPOSITORIES: dict[type, type[ModelRepository[Any]]] = {
 }
 
 
-def repository_class(model: Model[Any]) -> type[ModelRepository[Any]]:
+def repository_class(model: ModelInfo[Any]) -> type[ModelRepository[Any]]:
     """Return the class of the repository that `repository` returns for a model."""
     return _REPOSITORIES.get(model.mapper.base_mapper.class_, ModelRepository)
 

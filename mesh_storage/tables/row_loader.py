@@ -49,7 +49,7 @@ def many_of_values(rows):
         yield entity
 
 def many(rows, *documents):
-    for {each}:
+    for {loop}:
         {build}
         yield entity
 """
@@ -72,10 +72,10 @@ class Loader(Generic[T]):
         names = names or attribute_names(model)
         values = [f"_{number}" for number in range(len(names))]
         self._json = [number for number, column in enumerate(columns) if isinstance(column.type, JSONB)]
-        each = f"{', '.join(values)} in rows"
+        loop = f"{', '.join(values)} in rows"
         if self._json:
             received = ", ".join("_" if number in self._json else value for number, value in enumerate(values))
-            each = f"({received}), {', '.join(values[number] for number in self._json)} in zip(rows, *documents)"
+            loop = f"({received}), {', '.join(values[number] for number in self._json)} in zip(rows, *documents)"
         deferred = deferred_names(model)
         named = dict(zip(names, values, strict=True))
         if not columns and LABELS in named and issubclass(model, Node):
@@ -92,7 +92,7 @@ class Loader(Generic[T]):
         code = _CODE.format(
             values=", ".join(values),
             others="" if columns else "*_",
-            each=each,
+            loop=loop,
             # Skip the jsonb version byte.
             decode="; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json),
             build=build,

@@ -188,7 +188,7 @@ class Instruments:
             "Time since the last poll whose changes the watcher has consumed.",
         )
         for statistic in GAUGES:
-            gauge(statistic.name, self._from_all(_reading(statistic), max), statistic.unit, statistic.description)
+            gauge(statistic.name, self._from_all(_make_reader(statistic), max), statistic.unit, statistic.description)
 
     def _seconds(self, name: str, description: str) -> Histogram:
         return self._meter.create_histogram(name, "s", description, explicit_bucket_boundaries_advisory=_BUCKETS_S)
@@ -212,12 +212,12 @@ class Instruments:
         return [callback]
 
 
-def _reading(gauge: Gauge) -> Read:
+def _make_reader(gauge: Gauge) -> Read:
     return lambda source, _: source.statistic(gauge)
 
 
 @cache
-def _of_global_provider() -> Instruments:
+def _get_global_instruments() -> Instruments:
     return Instruments(None)
 
 
@@ -228,7 +228,7 @@ _of_providers = WeakKeyDictionary[MeterProvider, ref[Instruments]]()
 
 def instruments_of(provider: MeterProvider | None) -> Instruments:
     if provider is None or provider is get_meter_provider():
-        return _of_global_provider()
+        return _get_global_instruments()
     instruments = _of_providers[provider]() if provider in _of_providers else None
     if instruments is None:
         instruments = Instruments(provider)

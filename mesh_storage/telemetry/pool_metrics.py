@@ -15,7 +15,7 @@ from mesh_storage.telemetry import Telemetry
 from mesh_storage.telemetry.attributes import of_database, of_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
 from mesh_storage.telemetry.server_gauges import Gauge, Statistics
-from mesh_storage.telemetry.spans import Operation, UnitOfWorkSpan
+from mesh_storage.telemetry.spans import ObservedMethod, UnitOfWorkSpan
 from mesh_storage.util import clock
 from mesh_storage.util.fork_safety import renew_after_fork
 from mesh_storage.version import __version__
@@ -48,7 +48,7 @@ class PoolMetrics:
         """Maps each acquired lease to its name."""
         self.watches = WeakKeyDictionary[WatchStatus, str]()
         """Maps each watch to the names of the repositories or tables that it watches."""
-        self.operations: dict[tuple[str, str], Operation] = {}
+        self.operations: dict[tuple[str, str], ObservedMethod] = {}
         self._telemetry = telemetry
         self._has_statistics = statistics and telemetry.statistics
         self._statistics: Statistics | None = None

@@ -200,7 +200,7 @@ class Statistics:
     def _query(self) -> dict[Gauge, Values]:
         values: dict[Gauge, Values] = {gauge: [] for gauge in GAUGES}
         try:
-            connection = self._connected()
+            connection = self._ensure_connection()
             try:
                 rows = connection.execute(self._sql).fetchall()
             except psycopg.errors.FeatureNotSupported:
@@ -215,7 +215,7 @@ class Statistics:
             self._disconnect()
         return values
 
-    def _connected(self) -> DeadlineConnection:
+    def _ensure_connection(self) -> DeadlineConnection:
         if self._process != os.getpid():  # This is a forked child, and the connection belongs to the parent process.
             keep_for_parent(self._connection)
             self._connection = None

@@ -27,10 +27,10 @@ class SpanSource(Protocol):
     instruments: Instruments
     attributes: Attributes
     pool_attributes: Attributes
-    operations: dict[tuple[str, str], Operation]
+    operations: dict[tuple[str, str], ObservedMethod]
 
 
-class Operation:
+class ObservedMethod:
     """A repository method, with the telemetry attributes of its calls."""
 
     def __init__(self, source: SpanSource, repository: str, method: str) -> None:
@@ -69,7 +69,9 @@ class CallSpan:
     the caller starts while consuming a stream.
     """
 
-    def __init__(self, tracer: trace.Tracer, operation: Operation, attributes: Attributes, *, current: bool) -> None:
+    def __init__(
+        self, tracer: trace.Tracer, operation: ObservedMethod, attributes: Attributes, *, current: bool
+    ) -> None:
         self._started_at = time.time_ns()
         self._span = tracer.start_span(
             operation.summary, kind=SpanKind.CLIENT, attributes=attributes, start_time=self._started_at
@@ -117,11 +119,11 @@ class UnitOfWorkSpan:
         self._context = trace.set_span_in_context(self._span) if self._recording else None
         self._token = None if self._context is None else context.attach(self._context)
 
-    def operation(self, repository: str, method: str) -> Operation:
-        """Return the `Operation` for a repository method. It is created once per storage and then cached."""
+    def operation(self, repository: str, method: str) -> ObservedMethod:
+        """Return the `ObservedMethod` for a repository method. It is created once per storage and then cached."""
         known = self._source.operations
         key = (repository, method)
-        return known.get(key) or known.setdefault(key, Operation(self._source, repository, method))
+        return known.get(key) or known.setdefault(key, ObservedMethod(self._source, repository, method))
 
     def note_commit(self, error: BaseException | None) -> None:
         """Record a commit's outcome, based on the error it raised. An interrupted commit's outcome is unknown."""
@@ -131,7 +133,7 @@ class UnitOfWorkSpan:
             self._outcome = "committed" if error is None else "unknown"
 
     def start(
-        self, operation: Operation, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True
+        self, operation: ObservedMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True
     ) -> CallSpan | None:
         """Count a call, and start its span if the unit of work's span is being recorded."""
         self.calls[operation.name] = self.calls.get(operation.name, 0) + 1

@@ -136,7 +136,9 @@ def _attributes(model: Any, *names: str) -> dict[str, Column]:
 def _references(model: Any, *names: str) -> dict[str, Column]:
     """Return columns that contain the name of a mesh, which is optional, or the name of a node."""
     columns = {name: _column(name, model.__mapper__.columns["name"], f"{name}_name") for name in names}
-    return {name: each._replace(is_required=model is Node, is_nullable=model is Mesh) for name, each in columns.items()}
+    return {
+        name: column._replace(is_required=model is Node, is_nullable=model is Mesh) for name, column in columns.items()
+    }
 
 
 def _parse_labels(value: Any) -> dict[str, str]:
@@ -171,7 +173,7 @@ def normalized(header: str) -> str:
 
 
 _BY_HEADER = {
-    kind: {normalized(name): each for each in columns.values() for name in (each.stored_name, each.name)}
+    kind: {normalized(name): column for column in columns.values() for name in (column.stored_name, column.name)}
     for kind, columns in COLUMNS.items()
 }
 

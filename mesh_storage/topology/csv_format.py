@@ -128,10 +128,12 @@ def write(kind: Kind, records: list[Record]) -> str:
     """Return the CSV text for nodes or routes."""
     present = {name for record in records for name in record.values}
     columns = [
-        each for each in COLUMNS[kind].values() if each.name in present or not each.name.endswith(("_mesh", "labels"))
+        column
+        for column in COLUMNS[kind].values()
+        if column.name in present or not column.name.endswith(("_mesh", "labels"))
     ]
     output = io.StringIO(newline="")
     writer = csv.writer(output)
-    writer.writerow(each.name for each in columns)
-    writer.writerows([_cell(each, record.values.get(each.name)) for each in columns] for record in records)
+    writer.writerow(column.name for column in columns)
+    writer.writerows([_cell(column, record.values.get(column.name)) for column in columns] for record in records)
     return output.getvalue()

@@ -13,10 +13,10 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.tables import validation
 from mesh_storage.tables.labels import check_keys
 from mesh_storage.topology import csv_format, graphml_reader, json_format, xlsx_format
-from mesh_storage.topology.collector import Collector
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import Topology, raise_problems, unreadable
+from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options, Table
 from mesh_storage.topology.text_encoding import decode
 

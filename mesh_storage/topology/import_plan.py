@@ -111,11 +111,11 @@ class ImportPlan:
         for record in topology.meshes:
             if (first := described.setdefault(record.values["name"], record)) is not record:
                 self._problem(record, "name", f"the mesh is already listed in {first.location}")
-        used = {each.values.get("mesh") for each in topology.nodes} if self._mesh is None else {self._mesh}
-        ends = {each.values.get(end) for each in topology.routes for end in ("source_mesh", "target_mesh")}
+        used = {record.values.get("mesh") for record in topology.nodes} if self._mesh is None else {self._mesh}
+        ends = {record.values.get(end) for record in topology.routes for end in ("source_mesh", "target_mesh")}
         names = {*described, *used, *ends} - {None}
-        stored = {each.name: each for part in chunks(names) for each in self._uow.meshes.list(Mesh.name.in_(part))}
-        self._mesh_ids |= {name: each.id for name, each in stored.items()}
+        stored = {mesh.name: mesh for part in chunks(names) for mesh in self._uow.meshes.list(Mesh.name.in_(part))}
+        self._mesh_ids |= {name: mesh.id for name, mesh in stored.items()}
         for name in sorted(filter(None, used if self._mesh is not None else {*used, *described})):
             values = described[name].values if name in described else {"name": name}
             if name in stored:
@@ -132,9 +132,9 @@ class ImportPlan:
 
     def _read_nodes(self, siblings: Iterable[str]) -> None:
         topology = self._topology
-        names = {each.values["name"] for each in topology.nodes}
+        names = {record.values["name"] for record in topology.nodes}
         names.update(siblings)
-        names.update(each.values[end] for each in topology.routes for end in ("source", "target"))
+        names.update(record.values[end] for record in topology.routes for end in ("source", "target"))
         for part in chunks(names):
             for node in self._uow.nodes.list(is_among(Node.name, part)):
                 if self._mesh is not None and node.mesh_id != self._mesh_ids[self._mesh]:
@@ -203,7 +203,7 @@ class ImportPlan:
         self._warn(
             preferred, "names match the node without a mesh, but also exist in a mesh", "pass --mesh to choose the mesh"
         )
-        if any(each["mesh_id"] is None for each in self.changes["nodes"].added):
+        if any(node["mesh_id"] is None for node in self.changes["nodes"].added):
             self._warn(
                 in_a_mesh, "names match existing nodes of a mesh", "pass --mesh to import the file as a separate mesh"
             )

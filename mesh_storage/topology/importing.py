@@ -15,11 +15,11 @@ from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.sync.storage import MeshStorage
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
-from mesh_storage.topology.collector import Collector
 from mesh_storage.topology.columns import ATTRIBUTES
 from mesh_storage.topology.files import InputFormat, Paths, collect
 from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, Values, chunks, is_among, merge_labels
 from mesh_storage.topology.records import KINDS, Kind, Problem, Report, RowChange, Topology, raise_problems
+from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options
 
 _IMPORT_LOCK = int.from_bytes(b"meshimpt")
@@ -137,7 +137,7 @@ def _import(
         validation.text("mesh", mesh, 255)
     plan = _run(storage, work, dry_run=validation.flag("dry_run", dry_run))
     meshes, nodes, routes = (
-        Counts(len(each.added), len(each.changed), each.unchanged) for each in plan.changes.values()
+        Counts(len(changes.added), len(changes.changed), changes.unchanged) for changes in plan.changes.values()
     )
     return Imported(
         meshes, nodes, routes, (*topology.warnings, *plan.warnings), (*topology.mappings,), (*plan.preview,)

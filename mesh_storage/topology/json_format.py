@@ -169,5 +169,5 @@ def exact(value: Any) -> Any:
 def write(topology: Topology) -> str:
     """Return the JSON text, with one record per line so that two exports can be compared."""
     encode = json.JSONEncoder(default=exact).encode
-    lists = {kind: ",".join(f"\n    {encode(each.values)}" for each in getattr(topology, kind)) for kind in KINDS}
+    lists = {kind: ",".join(f"\n    {encode(record.values)}" for record in getattr(topology, kind)) for kind in KINDS}
     return "{\n" + ",\n".join(f'  "{kind}": [{rows}\n  ]' for kind, rows in lists.items()) + "\n}\n"

@@ -98,7 +98,7 @@ def raise_problems(source: str, problems: list[Problem], warnings: list[str]) ->
     if problems:
         count = f"{len(problems):,} problem{'s' * (len(problems) > 1)}"
         lines = _group_problems(problems)
-        lines += [f"  warning: {each}" for each in warnings]
+        lines += [f"  warning: {warning}" for warning in warnings]
         error = InvalidFileError("\n".join([f"{source} has {count}, so nothing was stored:", *lines]), field="path")
         error.problems = problems
         raise error

@@ -6,7 +6,7 @@ import pytest
 
 from mesh_storage import Route
 from mesh_storage.models.base import new_id, new_ids
-from mesh_storage.orm.bulk_add import SMALLEST
+from mesh_storage.orm.bulk_add import MIN_BATCH_SIZE
 from tests.support import sync_api
 from tests.support.helpers import node, refused, undone
 
@@ -17,7 +17,7 @@ uow = sync_api.uow
 
 def test_large_add_many_returns_same_objects_as_single_add(uow):
     single = uow.nodes.add(node("single", port=1))
-    added = uow.nodes.add_many([node(str(n), port=1) for n in range(SMALLEST + 500)])
+    added = uow.nodes.add_many([node(str(n), port=1) for n in range(MIN_BATCH_SIZE + 500)])
     varying = {"id": None, "name": None, "row_version": None}
     assert vars(added[-1]) | varying == vars(single) | varying
     assert [vars(each) for each in uow.nodes.list()] == [vars(each) for each in (single, *added)]
@@ -26,7 +26,7 @@ def test_large_add_many_returns_same_objects_as_single_add(uow):
 
 
 def test_rollback_resets_objects_of_large_add_many_to_unsaved_state(uow):
-    nodes = [node(str(n)) for n in range(SMALLEST)]
+    nodes = [node(str(n)) for n in range(MIN_BATCH_SIZE)]
     with undone(uow):
         first_id = uow.nodes.add_many(nodes)[0].id
     assert (nodes[0].id, nodes[0].created, nodes[0].row_version) == (first_id, None, None)
@@ -36,10 +36,12 @@ def test_rollback_resets_objects_of_large_add_many_to_unsaved_state(uow):
 
 def test_large_add_many_error_names_invalid_object_and_field(uow):
     with refused("Node.port", "'700'"):
-        uow.nodes.add_many([node(str(n), port=int(n != 700)) for n in range(SMALLEST)])
+        uow.nodes.add_many([node(str(n), port=int(n != 700)) for n in range(MIN_BATCH_SIZE)])
     a, b = uow.nodes.add_many([node("a"), node("b")])
     with refused("Route.target_node_id"):
-        uow.routes.add_many([Route(source_node_id=a.id, target_node_id=b.id if n else a.id) for n in range(SMALLEST)])
+        uow.routes.add_many(
+            [Route(source_node_id=a.id, target_node_id=b.id if n else a.id) for n in range(MIN_BATCH_SIZE)]
+        )
     assert uow.routes.count() == 0
 
 

@@ -185,7 +185,7 @@ def test_pool_replaces_connections_older_than_30_minutes(opens: Open, mesh_stora
                 backends.append(backend(uow))
                 connection = uow._transaction.connection
                 # Set the age that the next checkout sees.
-                getattr(connection, "_wrapped", connection).born = clock.now() - age
+                getattr(connection, "_wrapped", connection).opened_at = clock.now() - age
     assert backends[0] == backends[1] == backends[2] != backends[3]
 
 

@@ -154,7 +154,7 @@ class AsyncReader:
         except ClosedError:
             return None
         except MeshStorageError as error:
-            self._failed(error)
+            self._record_failure(error)
         return self._poll
 
     async def _refresh(self, within: float, number: int = 0) -> None:
@@ -175,9 +175,9 @@ class AsyncReader:
             except MeshStorageError as error:
                 if not error.retryable and not isinstance(error, StorageTimeoutError):
                     raise
-                self._failed(error)
+                self._record_failure(error)
 
-    def _failed(self, error: MeshStorageError) -> None:
+    def _record_failure(self, error: MeshStorageError) -> None:
         self._next_refresh = now() + _RETRY_DELAY_S
         if self._records.due():
             logger.warning(

@@ -50,7 +50,7 @@ class AsyncEntries:
         try:
             entry = await client.get(name)
         except Exception as error:  # noqa: BLE001 - redis-py also raises built-in errors, e.g. for bad settings
-            await self._failed(client, error)
+            await self._record_failure(client, error)
             return None
         try:
             return None if entry is None else (int(entry[:_DIGITS]), entry[_DIGITS:])
@@ -71,13 +71,13 @@ class AsyncEntries:
         try:
             await client.eval(_REPLACE, 1, name, f"{number:0{_DIGITS}}", text, milliseconds)
         except Exception as error:  # noqa: BLE001 - redis-py also raises built-in errors
-            await self._failed(client, error)
+            await self._record_failure(client, error)
 
     async def close(self) -> None:
         with suppress(Exception):  # Errors do not matter, because the client is being discarded.
             await self._client.connection_pool.disconnect()
 
-    async def _failed(self, client: Any, error: Exception) -> None:
+    async def _record_failure(self, client: Any, error: Exception) -> None:
         node = moved_to(error)
         is_current = client is self._client
         # Follow a Redis Cluster redirect. After any other error, reconnect to the node in the URL, which knows where

@@ -18,7 +18,7 @@ from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.batching.operation import Batch, Operation
+from mesh_storage.batching.operation import BatchStatement, Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
@@ -98,7 +98,7 @@ class AsyncBatchSender:
         except Exception as error:  # noqa: BLE001 - reported to the callers
             failure = error
         else:
-            if self._pool.observer is not None and (size := sum(isinstance(each, tuple) for each in outcomes)):
+            if self._pool.observer is not None and (size := sum(isinstance(outcome, tuple) for outcome in outcomes)):
                 self._pool.observer.count_batch(self._operation.name, size)
             self._report(self, calls, outcomes)
             return
@@ -148,7 +148,9 @@ class AsyncBatchSender:
             await transaction.execute(*follow_up)
         return ["separate" if row is None else row for row in batch.split(rows)]
 
-    async def _convert_for_worker(self, transaction: AsyncTransaction, batch: Batch, wait_ms: int) -> Batch:
+    async def _convert_for_worker(
+        self, transaction: AsyncTransaction, batch: BatchStatement, wait_ms: int
+    ) -> BatchStatement:
         batch = self._operation.convert_for_worker(batch)
         parameters = {**batch.parameters, "wait_ms": wait_ms}
         if batch.delivery_numbers:
@@ -245,7 +247,9 @@ class AsyncBatchSender:
     def _fail(self, calls: list[AsyncCall], error: MeshStorageError, outcomes: Sequence[Outcome] | None = None) -> None:
         """Report an error to the calls that it affects. `outcomes` is given if only the commit has failed."""
         if outcomes is not None:
-            failed: list[Outcome] = [copy_error(error) if isinstance(each, tuple) else each for each in outcomes]
+            failed: list[Outcome] = [
+                copy_error(error) if isinstance(outcome, tuple) else outcome for outcome in outcomes
+            ]
             self._report(self, calls, failed)
             return
         if error.committed == "locally":  # Without the rows, it is unknown which calls the statement has skipped.

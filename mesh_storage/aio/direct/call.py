@@ -11,7 +11,7 @@ from mesh_storage.aio.concurrency import AsyncSignal
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.postgres.statement import Row
 from mesh_storage.tables.call_modes import CallMode, call_mode
 from mesh_storage.util.clock import now
@@ -35,7 +35,7 @@ class Target(NamedTuple):
 
     name: str
     """The name in telemetry, which is an attribute name such as `state`, or the table of a model."""
-    model: Model[Any] | None
+    model: ModelInfo[Any] | None
     """The model, if the repository comes from `repository(Model)`."""
     select: Callable[[AsyncUnitOfWork], Any]
     """Returns the repository of a unit of work."""

@@ -50,7 +50,7 @@ class AsyncDueQuery:
     @property
     def is_broken(self) -> bool:
         """Whether repeating the query is pointless."""
-        return self.failure is not None and not is_transient(self.failure)
+        return self.failure is not None and not should_keep_polling(self.failure)
 
     async def run(self) -> Mapping[str, int]:
         """Return receivers that have due deliveries, each with a lower bound on the number of those deliveries."""
@@ -60,7 +60,7 @@ class AsyncDueQuery:
                 due = await self._fetch(transaction)
         except MeshStorageError as error:
             logger.debug("delivery poll failed", exc_info=error)
-            self.failure = error if self._has_failed or not is_transient(error) else None
+            self.failure = error if self._has_failed or not should_keep_polling(error) else None
             self._has_failed = True
             return {}
         self.failure = None
@@ -115,6 +115,6 @@ class AsyncDueQuery:
         return shard_map.receivers.group(names).get(shard_map.receivers.find(self._anchor).worker, [])
 
 
-def is_transient(error: MeshStorageError) -> bool:
+def should_keep_polling(error: MeshStorageError) -> bool:
     """Return whether a long poll keeps waiting after an error."""
     return error.retryable or isinstance(error, StorageTimeoutError)

@@ -103,7 +103,7 @@ class AsyncCallExecutor:
                             return await self._attempt_on_worker(context, work, options.timeout)
                         return await _attempt(context, work)
                     if self.shared.pool.observer is not None:
-                        return await self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
+                        return await self._attempt_with_telemetry(batcher, call, options, retry)  # type: ignore[no-any-return]
                     return await batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
                     retry = retry or Retry(None, _ATTEMPTS, None, options.timeout)
@@ -134,7 +134,7 @@ class AsyncCallExecutor:
             getattr(call.repository.kind, call.method), call.args, call.kwargs
         )
 
-    async def _observed(
+    async def _attempt_with_telemetry(
         self, batcher: AsyncBatcher, call: AsyncCall, options: TransactionOptions, retry: Retry | None
     ) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
@@ -164,7 +164,7 @@ class AsyncCallExecutor:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
         context = AsyncUnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
         if pool.observer is not None:
-            context.is_observed = False  # `_observed` has already started the call's spans.
+            context.is_observed = False  # `_attempt_with_telemetry` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
         if lock_timeout_ms is None and pool.is_distributed:
             return await self._attempt_on_worker(context, call, options.timeout)

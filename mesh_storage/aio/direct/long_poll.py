@@ -8,7 +8,7 @@ from typing import Any
 from mesh_storage.aio.direct.call import Target, copy_error
 from mesh_storage.aio.direct.claim import claim_once
 from mesh_storage.aio.direct.delivery_poller import AsyncWaitingClaim
-from mesh_storage.aio.direct.due_query import is_transient
+from mesh_storage.aio.direct.due_query import should_keep_polling
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.repositories.consumer_queue import AsyncConsumerQueue
@@ -53,7 +53,7 @@ async def long_poll(
             if may_be_due and (deliveries := await claim_once(storage, executor, target, args, is_long_poll=True)):
                 return deliveries
         except MeshStorageError as error:
-            if not is_transient(error):
+            if not should_keep_polling(error):
                 raise
             # A view's timeout limits one claim, and does not show that the server is unavailable.
             is_own_timeout = isinstance(error, StorageTimeoutError) and executor.options.timeout is not None
@@ -73,8 +73,8 @@ async def long_poll(
         may_be_due = waiter.is_woken and (failure is None or now() < until)
         query = poller.find_query(receivers)
         failure = query.failure or (failure if query.succeeded_at < waiting_since or waiter.is_woken else None)
-        if failure is not None and not (may_be_due and is_transient(failure)):
-            if not is_transient(failure) or now() >= retry_until:
+        if failure is not None and not (may_be_due and should_keep_polling(failure)):
+            if not should_keep_polling(failure) or now() >= retry_until:
                 raise copy_error(failure)
             until = min(now() + _OUTAGE_WAIT_S, retry_until)
         elif not may_be_due:
@@ -105,7 +105,7 @@ async def _wait_alone(
                 waiter.mark_valid(valid_until)
             failure = None
         except MeshStorageError as error:
-            if not is_transient(error):
+            if not should_keep_polling(error):
                 raise
             failure = copy_error(error)
         pause = waiter.next_delay

@@ -338,7 +338,9 @@ class AsyncPool:
         try:
             if transaction.is_lost:
                 self._lost_at = now()
-            is_reusable = await transaction.close() and connection in self._lent and connection.born > self._lost_at
+            is_reusable = (
+                await transaction.close() and connection in self._lent and connection.opened_at > self._lost_at
+            )
         finally:
             try:
                 if not is_reusable:
@@ -361,7 +363,7 @@ class AsyncPool:
 
 def _retire(_dbapi_connection: object, record: Any, _error: object) -> None:
     """Make the pool replace a connection after its current use."""
-    record.driver_connection.born = -math.inf
+    record.driver_connection.opened_at = -math.inf
 
 
 async def _check_in_discarded(connection: AsyncServerConnection) -> None:

@@ -23,7 +23,7 @@ from mesh_storage.orm.error_field_lookup import with_field
 from mesh_storage.orm.fallback.caller_objects import LentObjects
 from mesh_storage.orm.fallback.writing import Writer
 from mesh_storage.orm.listeners import WRITES
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import IDENTITIES, Parameters, Statement
@@ -91,7 +91,7 @@ class AsyncPrivateSession(Session):
         flush_until_clean(self, super().flush)
 
     def note_flush(self, _context: object) -> None:
-        self.written_keys.update(inspect(each).key for each in self.dirty)
+        self.written_keys.update(inspect(entity).key for entity in self.dirty)
 
     def note_deleted(self, entity: Any) -> None:
         """Record a deletion. An orphan is deleted during the flush, without ever being in `deleted`."""
@@ -104,7 +104,7 @@ event.listen(AsyncPrivateSession, "persistent_to_deleted", AsyncPrivateSession.n
 
 async def read_in_session(
     transaction: AsyncTransaction,
-    model: Model[Any],
+    model: ModelInfo[Any],
     work: Callable[[Session, *Ts], T],
     *args: *Ts,
     rows: Parameters = ALL_ROWS,
@@ -128,7 +128,7 @@ async def read_in_session(
 
 async def change_in_session(
     transaction: AsyncTransaction,
-    model: Model[Any],
+    model: ModelInfo[Any],
     work: Callable[[AsyncPrivateSession], T],
     sent: Sequence[Sent],
     *,
@@ -167,7 +167,7 @@ async def change_in_session(
 
 async def write_in_session(
     transaction: AsyncTransaction,
-    model: Model[Any],
+    model: ModelInfo[Any],
     entities: list[Any],
     work: Callable[[Writer], None],
     *,
@@ -205,7 +205,7 @@ async def write_in_session(
     except BaseException:
         lent.restore()
         raise
-    lent.note_written(transaction.writes, keep_defaults=are_added)
+    lent.note_written(transaction.undo_log, keep_defaults=are_added)
 
 
 async def _flush_shared_session(transaction: AsyncTransaction, footprint: Statement, rows: Parameters) -> None:
@@ -266,4 +266,4 @@ def _copy_listeners(source: Session, target: Session, events: tuple[str, ...], *
             # sessions. Avoid registering a listener twice.
             if replace:
                 existing.clear()
-            existing.extend([each for each in listeners if each not in existing])
+            existing.extend([listener for listener in listeners if listener not in existing])

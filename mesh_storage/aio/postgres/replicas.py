@@ -81,27 +81,30 @@ class AsyncReplicas:
         settings = replica_settings(settings)
         observer = primary.observer
         self.all = [
-            AsyncReplica(AsyncPool(settings, each, observer and observer.of_replica(each), primary.sessions), each)
-            for each in server.replicas
+            AsyncReplica(
+                AsyncPool(settings, replica_server, observer and observer.of_replica(replica_server), primary.sessions),
+                replica_server,
+            )
+            for replica_server in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)
         self._query_deadline = 0.0
 
     async def close(self) -> None:
-        for each in self.all:
-            await each.pool.close()
+        for replica in self.all:
+            await replica.pool.close()
 
     def candidates(self) -> list[AsyncReplica]:
         """Return the replicas in the order in which to try them, with busy replicas last.
 
         Unless the replica order is fixed, the list starts at a random replica.
         """
-        replicas = [each for each in self.all if not each.backoff.is_backing_off]
+        replicas = [replica for replica in self.all if not replica.backoff.is_backing_off]
         if len(replicas) > 1:
             if not self._in_order:
                 first = int(random.random() * len(replicas))  # noqa: S311 - not used for security
                 replicas = [*replicas[first:], *replicas[:first]]
-            replicas.sort(key=lambda each: each.is_busy)
+            replicas.sort(key=lambda replica: replica.is_busy)
         return replicas
 
     def fall_back(self, reason: Reason) -> None:

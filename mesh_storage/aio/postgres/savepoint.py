@@ -9,7 +9,7 @@ from mesh_storage.aio.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.aio.postgres.deadline_connection import LOST
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 
 
 @asynccontextmanager
@@ -26,7 +26,7 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
         await transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % len(outer)
     await transaction.perform(_create, transaction, name)
-    transaction.savepoints = (*outer, UndoLog(transaction.writes))
+    transaction.savepoints = (*outer, UndoLog(transaction.undo_log))
     try:
         if session is not None:
             await transaction.in_session(session.enter_savepoint)
@@ -48,7 +48,7 @@ async def _create(transaction: AsyncTransaction, name: bytes) -> None:
     if emit:
         await transaction.begin()
         await call_sqlalchemy(emit, transaction.connection.sqlalchemy, name.decode())
-    await transaction.connection.command(b"; ".join((*await transaction.beginning(), b"SAVEPOINT " + name)))
+    await transaction.connection.command(b"; ".join((*await transaction.begin_commands(), b"SAVEPOINT " + name)))
 
 
 async def _end(transaction: AsyncTransaction, event: str, name: bytes, sql: bytes) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from mesh_storage.aio.concurrency import AsyncTurn
+from mesh_storage.aio.concurrency import AsyncWakeup
 
 
 class AsyncFairSemaphore:
@@ -18,7 +18,7 @@ class AsyncFairSemaphore:
 
     def __init__(self, number: int) -> None:
         self._free = deque[None]([None] * number)
-        self._waiting = deque[AsyncTurn]()
+        self._waiting = deque[AsyncWakeup]()
 
     def try_acquire(self) -> bool:
         """Acquire a slot if one is free and no other caller is waiting. Return whether a slot was acquired."""
@@ -32,7 +32,7 @@ class AsyncFairSemaphore:
 
     async def acquire(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
-        turn = AsyncTurn()
+        turn = AsyncWakeup()
         queued = False
         try:
             self._waiting.append(turn)
@@ -65,7 +65,7 @@ class AsyncFairSemaphore:
             else:
                 turn.give()
 
-    def _withdraw(self, turn: AsyncTurn) -> bool:
+    def _withdraw(self, turn: AsyncWakeup) -> bool:
         """Leave the wait queue. Return False if a slot was already assigned to this waiter."""
         try:
             self._waiting.remove(turn)

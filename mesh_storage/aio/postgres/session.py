@@ -23,7 +23,7 @@ from sqlalchemy.orm.exc import FlushError, StaleDataError
 from mesh_storage.aio.concurrency import call_back
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.session_tracker import SessionTracker
 from mesh_storage.orm.write_values import check_changed_labels
@@ -53,7 +53,7 @@ def flush_until_clean(session: Session, flush: Callable[[], None]) -> None:
     raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
 
 
-def _expected(entity: Any) -> tuple[object, object]:
+def _get_key_and_version(entity: Any) -> tuple[object, object]:
     """Return an object's identity key and version. The version is False if the model has no version column."""
     state = inspect(entity)
     column = state.mapper.version_id_col
@@ -105,7 +105,7 @@ class AsyncJoinedSession(Session):
         started = super().begin(nested)
         self.connection()
         if nested:
-            before = self._joined.writes
+            before = self._joined.undo_log
             self._splits[started] = before, before.split()
         return started
 
@@ -154,17 +154,17 @@ class AsyncJoinedSession(Session):
         """Refresh the objects with these identity keys, whose rows a private session has written."""
         if self.autoflush:
             stored: Any = self.identity_map
-            self._read_again([each for each in map(stored.get, keys) if each is not None])
+            self._read_again([entity for entity in map(stored.get, keys) if entity is not None])
 
     def _read_again(self, written: list[Any]) -> None:
-        writes = self._joined.writes
-        for each in written:
+        undo_log = self._joined.undo_log
+        for entity in written:
             # A rollback runs the undo steps in reverse order, so the step that is registered first runs last.
-            writes.before.append(partial(self._held.note, each))
-            writes.note_change(each)
+            undo_log.before.append(partial(self._held.note, entity))
+            undo_log.note_change(entity)
         self._held.read_again(written)
         if self.in_nested_transaction():
-            writes.before.extend(partial(self.add, each) for each in written if each not in self)
+            undo_log.before.extend(partial(self.add, entity) for entity in written if entity not in self)
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
         """Flush the session.
@@ -179,15 +179,15 @@ class AsyncJoinedSession(Session):
             flag_modified(entity, name)
         self._written.update(map(inspect, chain(self.new, self.deleted)))
         changed = list(filter(self.is_modified, self.dirty))
-        for each in changed:
-            self._joined.writes.note_change(each)
-        compared = frozenset(map(_expected, chain(changed, self.deleted)))
+        for changed_entity in changed:
+            self._joined.undo_log.note_change(changed_entity)
+        compared = frozenset(map(_get_key_and_version, chain(changed, self.deleted)))
         try:
             check_changed_labels(chain(self.new, changed))
             with self.no_autoflush:  # Prevent a nested autoflush if a listener calls a repository.
                 super().flush(objects)
-            for each in changed:
-                self._held.note(each)
+            for changed_entity in changed:
+                self._held.note(changed_entity)
         except BaseException as error:
             failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
             # Inside a savepoint created by the caller, SQLAlchemy rolls back only that savepoint, so the transaction
@@ -283,7 +283,7 @@ class AsyncJoinedSession(Session):
         """
         in_doubt = self._joined.failure is not None and self._joined.failure.committed != "no"
         self._written.update(map(inspect, chain(self.dirty if in_doubt else (), self.deleted)))
-        self._expunge_each([each for each in self.identity_map.values() if inspect(each) not in self._written])
+        self._expunge_each([entity for entity in self.identity_map.values() if inspect(entity) not in self._written])
 
     def _expunge_each(self, entities: list[Any]) -> None:
         for entity in entities:

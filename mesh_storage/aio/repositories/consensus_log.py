@@ -33,7 +33,7 @@ _MAX_DELETED = 10_000
 class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
     """The Raft log of one group. The default group is named ""."""
 
-    _aggregate = TableStatements(LogEntry)
+    _statements = TableStatements(LogEntry)
 
     def __init__(self, transaction: AsyncTransaction, group: str = "") -> None:
         super().__init__(transaction)
@@ -86,7 +86,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
             return int(row[0])
         state = await self._state()
         if index != state.snapshot_index or state.snapshot_term is None:
-            raise NotFoundError(self._aggregate.name, index)
+            raise NotFoundError(self._statements.name, index)
         return state.snapshot_term
 
     async def compact(self, index: int) -> None:
@@ -176,7 +176,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         data = new.data[0] if new.data else None
         created_at = await self._write(self._log.extend_by_one, term=term, index=index, text=new.texts[0], content=data)
         if created_at is not None:
-            return self._aggregate.load.of_values((term, index, stored, created_at[0], None))
+            return self._statements.load.of_values((term, index, stored, created_at[0], None))
         await self._append_slowly(new)
         return await self.get(index)
 
@@ -258,7 +258,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         """
         entry = await self.find(index)
         if entry is None:
-            raise NotFoundError(self._aggregate.name, index)
+            raise NotFoundError(self._statements.name, index)
         return entry
 
     @reads
@@ -436,7 +436,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
 
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
         """Load entries from rows, keeping binary payloads as bytes."""
-        entries = list(self._aggregate.load.many(rows))
+        entries = list(self._statements.load.many(rows))
         data = [row[-1] for row in rows]  # The binary payload is the last column.
         if data.count(None) < len(data):
             for entry, content in zip(entries, data, strict=True):

@@ -15,22 +15,22 @@ from mesh_storage.tables.sql import KeyValueStatements
 class AsyncEntryRepository(AsyncKeyedRepository[M]):
     """A repository of key-value entries."""
 
-    _entries: KeyValueStatements[M]
+    _statements: KeyValueStatements[M]
 
     async def _put(self, key: str, value: object) -> M:
-        entry = await self._put_by(self._entries.put, key, value)
+        entry = await self._put_by(self._statements.put, key, value)
         assert entry is not None, "an upsert returns its row"
         return entry
 
     async def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
         """Store a value with `statement`, and return the entry, or None if the statement's condition was not met."""
-        sent, stored = self._entries.check_value(value)
-        sending = {"key": self._entries.check_key.one(key), "value": sent, **parameters}
+        sent, stored = self._statements.check_value(value)
+        sending = {"key": self._statements.check_key.one(key), "value": sent, **parameters}
         row = await self._transaction.fetch_one(statement, sending)
-        return None if row is None else self._entries.load.of_values((key, stored, *row))
+        return None if row is None else self._statements.load.of_values((key, stored, *row))
 
     async def _put_many(self, entries: Mapping[str, object]) -> list[M]:
-        return await self._put_many_by(self._entries.put_many, entries)
+        return await self._put_many_by(self._statements.put_many, entries)
 
     async def _put_many_by(self, statement: Statement, entries: Mapping[str, object], **parameters: object) -> list[M]:
         arrays, stored = self._arrays(entries)
@@ -45,7 +45,7 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         # A distributed database may return the rows in a different order than the input, grouped by shard.
         if list(keys) != sent:
             stored = list(map(dict(zip(sent, stored, strict=True)).__getitem__, keys))
-        loaded = self._entries.load.many_of_values(zip(keys, stored, *generated, strict=True))
+        loaded = self._statements.load.many_of_values(zip(keys, stored, *generated, strict=True))
         return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))
 
     def _arrays(self, entries: Mapping[str, object]) -> tuple[dict[str, list[Any]], list[Any]]:
@@ -55,7 +55,7 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         """
         if not isinstance(entries, Mapping):
             raise InvalidInputError(f"entries must be a mapping, not {type(entries).__name__}", field="entries")
-        keys = self._entries.check_key.column(list(entries))
+        keys = self._statements.check_key.column(list(entries))
         keys.sort()
-        sent, stored = self._entries.check_values([entries[key] for key in keys], keys)
+        sent, stored = self._statements.check_values([entries[key] for key in keys], keys)
         return {"key": keys, "value": sent}, stored

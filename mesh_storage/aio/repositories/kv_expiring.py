@@ -22,7 +22,7 @@ from mesh_storage.util.durations import Duration
 class AsyncExpiringRepository(AsyncEntryRepository[M]):
     """A repository of entries that can expire. All methods ignore expired entries. Keys sort in code point order."""
 
-    _expiring: ExpiringEntries[M]
+    _statements: ExpiringEntries[M]
 
     @reads
     async def page(self, prefix: str = "", *, after: str | None = None, limit: int = 100) -> Page[M]:
@@ -37,7 +37,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
     @reads
     async def count(self, prefix: str = "") -> int:
         """Return the exact number of entries whose key starts with `prefix`. This requires an index scan."""
-        return int(await self._fetch_value(self._aggregate.count, **key_range(prefix)))
+        return int(await self._fetch_value(self._statements.count, **key_range(prefix)))
 
     @autocommits
     async def delete(self, key: str, *, if_version: int | None = None) -> None:
@@ -51,14 +51,14 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
             await super().delete(key)
             return
         validation.integer("if_version", if_version, 1)
-        parameters = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
-        if not await self._transaction.execute(self._expiring.delete_expected, parameters):
+        parameters = {"key": self._statements.check_key.one(key), "expected_version": if_version}
+        if not await self._transaction.execute(self._statements.delete_expected, parameters):
             raise await self._conflict(key, if_version)
 
     @autocommits
     async def delete_prefix(self, prefix: str) -> int:
         """Delete all entries whose key starts with `prefix` in one statement, and return how many were deleted."""
-        return await self._transaction.execute(self._expiring.delete_range, key_range(prefix))
+        return await self._transaction.execute(self._statements.delete_range, key_range(prefix))
 
     @autocommits
     async def touch(self, key: str, *, if_version: int, ttl: Duration | None) -> M:
@@ -69,12 +69,12 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
                 attribute.
         """
         validation.integer("if_version", if_version, 1)
-        expected = {"key": self._aggregate.check_key.one(key), "expected_version": if_version}
-        touched = await self._fetch_one(self._expiring.touch, **expected, ttl=check_ttl(ttl))
+        expected = {"key": self._statements.check_key.one(key), "expected_version": if_version}
+        touched = await self._fetch_one(self._statements.touch, **expected, ttl=check_ttl(ttl))
         # If `ttl` is None and the entry already has no expiry time, the UPDATE skips the entry to keep its version
         # unchanged. Read the entry instead in that case.
         if touched is None and ttl is None:
-            touched = await self._fetch_one(self._expiring.select_expected, **expected)
+            touched = await self._fetch_one(self._statements.select_expected, **expected)
         if touched is None:
             raise await self._conflict(key, if_version)
         return touched
@@ -85,12 +85,12 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
             return await self._put(key, value)
         checked_ttl = check_ttl(ttl)
         if if_version is None:
-            entry = await self._put_by(self._expiring.put_expiring, key, value, ttl=checked_ttl)
+            entry = await self._put_by(self._statements.put_expiring, key, value, ttl=checked_ttl)
         elif validation.integer("if_version", if_version, 0) == 0:
-            entry = await self._put_by(self._expiring.put_new, key, value, ttl=checked_ttl)
+            entry = await self._put_by(self._statements.put_new, key, value, ttl=checked_ttl)
         else:
             entry = await self._put_by(
-                self._expiring.put_expected, key, value, ttl=checked_ttl, expected_version=if_version
+                self._statements.put_expected, key, value, ttl=checked_ttl, expected_version=if_version
             )
         if entry is None:
             assert if_version is not None, "without a condition, an upsert returns its row"
@@ -100,25 +100,25 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
     async def _put_many_until(self, entries: Mapping[str, object], ttl: Duration | None) -> list[M]:
         if ttl is None:
             return await self._put_many(entries)
-        return await self._put_many_by(self._expiring.put_many_expiring, entries, ttl=check_ttl(ttl))
+        return await self._put_many_by(self._statements.put_many_expiring, entries, ttl=check_ttl(ttl))
 
     async def _conflict(self, key: str, expected: int) -> ConflictError:
         """Build the `ConflictError` for an entry that does not have the expected version."""
-        row = await self._transaction.fetch_one(self._expiring.version, {"key": key})
+        row = await self._transaction.fetch_one(self._statements.version, {"key": key})
         actual = 0 if row is None else row[0]
         stored = "there is no such entry" if row is None else f"it has version {actual}"
-        wanted = f"version {expected} of {self._aggregate.name} {key!r} was expected"
+        wanted = f"version {expected} of {self._statements.name} {key!r} was expected"
         if not expected:
-            wanted = f"no {self._aggregate.name} {key!r} was expected"
+            wanted = f"no {self._statements.name} {key!r} was expected"
         # A conflict is retried only if no earlier attempt had the same `compared` value. A caller that expects no entry
         # may hit a new conflict on each attempt, because other writers can create and delete the entry repeatedly. To
         # tell those conflicts apart, use the entry's actual version instead of the expected version.
-        compared = (self._aggregate.name, key, expected or -actual)
+        compared = (self._statements.name, key, expected or -actual)
         return ConflictError(f"{wanted}, but {stored}", actual=actual, compared=compared)
 
     async def _all(self, prefix: str) -> dict[str, Any]:
         """Return all keys and values with a single statement, which sees a consistent snapshot of the table."""
-        return values_by_key(await self._transaction.fetch_all(self._expiring.all, key_range(prefix)))
+        return values_by_key(await self._transaction.fetch_all(self._statements.all, key_range(prefix)))
 
     def _by_prefix(self, prefix: str) -> AsyncPaginator[M]:
         whole = key_range(prefix)
@@ -127,6 +127,6 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
             # The page starts at the smallest string that sorts after the previous page's last key. That string is the
             # key followed by U+0001, because PostgreSQL strings cannot contain NUL.
             start = prefix if after is None else max(prefix, f"{after[0]}\x01")
-            return await self._transaction.fetch_all(self._aggregate.page, {**whole, "start": start, "limit": limit})
+            return await self._transaction.fetch_all(self._statements.page, {**whole, "start": start, "limit": limit})
 
-        return AsyncPaginator(fetch, self._aggregate.load.many)
+        return AsyncPaginator(fetch, self._statements.load.many)

@@ -49,7 +49,7 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         progress = purge_progress(self._transaction.connection)
         number = 0
         # Reset the purge progress on rollback, because a rollback restores the deleted messages.
-        self._transaction.writes.before.append(progress.forget)
+        self._transaction.undo_log.before.append(progress.forget)
         after = progress.last
         from_the_beginning = after == FIRST
         while True:

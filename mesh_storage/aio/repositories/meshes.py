@@ -14,7 +14,7 @@ from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
 from mesh_storage.orm.fallback import bulk
 from mesh_storage.orm.listeners import WRITES
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
@@ -32,7 +32,7 @@ _PARALLELIZATION = 1
 class AsyncMeshRepository(AsyncModelRepository[MeshT]):
     """The repository of meshes."""
 
-    _model: Model[Any] = _MESHES
+    _model: ModelInfo[Any] = _MESHES
 
     @reads
     async def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
@@ -41,7 +41,7 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
         Raises:
             NotFoundError: No mesh has this name.
         """
-        return await self._named(name, load)
+        return await self._get_by_name(name, load)
 
     @autocommits
     async def set_join_key(self, mesh_id: str, key: str | None) -> None:

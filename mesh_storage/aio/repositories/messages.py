@@ -27,7 +27,7 @@ from mesh_storage.messaging.sql import store as store_sql
 from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.messaging.types import check_receiver, check_times
 from mesh_storage.models import Message
-from mesh_storage.models.undo_log import mark_written
+from mesh_storage.models.object_rollback import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -126,8 +126,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         """Return the exact number of messages that match the filters of `page`. This requires an index scan."""
         if criteria:
             return await self._by_criteria.count(*criteria, *store_sql.criteria_of(to_node, from_node, since, until))
-        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
-        return int(await self._fetch_value(traffic.count, **parameters))
+        listing, parameters = store_sql.listing_statements(to_node, from_node, since, until)
+        return int(await self._fetch_value(listing.count, **parameters))
 
     @autocommits
     @idempotent
@@ -140,7 +140,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             AlreadyExistsError: A different message has this id.
             InvalidInputError: A value is invalid. The error names the field.
         """
-        with self._transaction.apart([message]):
+        with self._transaction.without_autoflush([message]):
             await self._store_by(store_sql.STORE, None, message)
         return message
 
@@ -212,7 +212,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if to_others and self._transaction.pool.is_distributed:
             raise _other_receivers_error()
         try:
-            with self._transaction.apart([message]):
+            with self._transaction.without_autoflush([message]):
                 send = enqueue_sql.SEND[keyed, to_others]
                 queue = enqueue_sql.QUEUE[keyed]
                 await self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
@@ -289,12 +289,12 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         Raises:
             NotFoundError: No message has this id.
         """
-        checked = [self._aggregate.check_key.one(key)]
+        checked = [self._statements.check_key.one(key)]
         await self._ack_current_deliveries(checked)
         # Try the deletion twice. If another transaction is queuing the message, the first DELETE cannot see the new
         # deliveries and skips the message. The second DELETE uses a new snapshot.
         if not await self._delete(checked) and not await self._delete(checked):
-            raise NotFoundError(self._aggregate.name, key)
+            raise NotFoundError(self._statements.name, key)
 
     async def cancel(self, receiver: str, ids: Iterable[str] | None = None, *, held: bool = False) -> int:
         """Cancel a receiver's unacknowledged deliveries, and return how many were cancelled.
@@ -312,7 +312,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
         if ids is not None:
-            parameters["id"] = checked = self._aggregate.check_key.column(validation.many("ids", ids))
+            parameters["id"] = checked = self._statements.check_key.column(validation.many("ids", ids))
         acknowledged = await self._ack_current_deliveries(checked, receiver) if validation.flag("held", held) else 0
         row = await self._transaction.fetch_one(delete_sql.CANCEL[ids is not None, held], parameters)
         assert row is not None, "the statement always returns one row"
@@ -328,7 +328,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
-        checked = sorted(set(self._aggregate.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
+        checked = sorted(set(self._statements.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
         statement = delete_sql.DELETE_UNDELIVERED[not await self._is_single_server()]
         deleted = 0
         # Another transaction may change a delivery before this call has locked it. The affected messages are tried
@@ -367,7 +367,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         newest_first: bool,
     ) -> AsyncPaginator[Message]:
         validation.flag("newest_first", newest_first)
-        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
+        listing, parameters = store_sql.listing_statements(to_node, from_node, since, until)
         by_receiver = False
 
         async def fetch(after: Position | None, limit: int) -> list[Row]:
@@ -379,15 +379,15 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             nonlocal by_receiver
             begins = after is None or (not newest_first and after[0] < parameters["time"])
             start = {} if after is None or begins else dict(zip(store_sql.START, after, strict=False))
-            behind = not (newest_first and begins)
+            has_start = not (newest_first and begins)
             by_receiver = "receiver" in start
             if not by_receiver:
-                page = traffic.pages[False, newest_first, behind]
+                page = listing.pages[False, newest_first, has_start]
                 rows = await self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
                 if len(set(map(itemgetter(0), rows))) == len(rows):
                     return rows[:limit]
                 by_receiver = True
-            page = traffic.pages[True, newest_first, behind]
+            page = listing.pages[True, newest_first, has_start]
             return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
@@ -442,7 +442,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 )
             generated = store_sql.GENERATED if attributes.get("timestamp") is None else store_sql.GENERATED[1:]
             attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
-            mark_written(message, self._transaction.writes, generated)
+            mark_written(message, self._transaction.undo_log, generated)
             return
         raise await self._explain_unreadable(f"message {message.id!r}")
 

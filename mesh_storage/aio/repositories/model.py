@@ -25,9 +25,9 @@ from mesh_storage.aio.postgres.private_session import (
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, MissingReferenceError, NotFoundError
 from mesh_storage.models.base import UNDONE, Base
-from mesh_storage.models.hidden_attributes import differ_unlisted
+from mesh_storage.models.hidden_attributes import only_hidden_changed
 from mesh_storage.orm.allowlist import allowlist_of, allows_load
-from mesh_storage.orm.bulk_add import SMALLEST, UniformBatch
+from mesh_storage.orm.bulk_add import MIN_BATCH_SIZE, UniformBatch
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import Names
 from mesh_storage.orm.criteria_cache import Bound, Criterion
@@ -38,9 +38,9 @@ from mesh_storage.orm.fallback import reading as fallback
 from mesh_storage.orm.fallback.writing import Writer
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES
-from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
+from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 from mesh_storage.orm.write_sql import Deferrable, Sent
-from mesh_storage.orm.write_values import DefaultNeedsSessionError, Originals, objects_of
+from mesh_storage.orm.write_values import DefaultNeedsSessionError, Originals, preparer_of
 from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
@@ -79,10 +79,10 @@ def _require_criteria(call: str, criteria: Sequence[Criterion]) -> None:
 class AsyncModelRepository(Generic[M]):
     """The repository for a mapped class, as returned by `uow.repository(Device)`."""
 
-    _model: Model[M]
+    _model: ModelInfo[M]
     _ignores_listeners = False
 
-    def __init__(self, transaction: AsyncTransaction, model: Model[M] | None = None) -> None:
+    def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M] | None = None) -> None:
         self._transaction = transaction
         if model is not None:
             self._model = model
@@ -121,7 +121,9 @@ class AsyncModelRepository(Generic[M]):
             return await self._only((key, *more), load, for_update)
         whole = (key, *more) if len(model.keys) == 1 else model.whole_key(key, more)
         parameters = model.key(whole)
-        related = self._checked(load, for_update=for_update) if load != () or for_update is not False else ()
+        related = (
+            self._validate_read_options(load, for_update=for_update) if load != () or for_update is not False else ()
+        )
         if self._needs_session(READS, related):
             return await read_in_session(
                 self._transaction, model, fallback.by_key, model, whole, related, for_update, rows=parameters
@@ -130,7 +132,7 @@ class AsyncModelRepository(Generic[M]):
             *(model.find_locked(for_update) if for_update else model.find).bound(parameters)
         )
         if rows and related:
-            return (await self._loaded(rows, related))[0]
+            return (await self._load_objects(rows, related))[0]
         return model.one(rows[0]) if rows else None
 
     @reads
@@ -170,7 +172,7 @@ class AsyncModelRepository(Generic[M]):
             model.key(key)
         listing = Listing(model, [model.has_any_key(whole)], None, is_paged=False) if whole else None
         entities = [] if listing is None else await self._list(listing, load, None, False, is_ordered=False)
-        stored = {model.canonical_key([vars(each)[name] for name in model.keys]): each for each in entities}
+        stored = {model.canonical_key([vars(entity)[name] for name in model.keys]): entity for entity in entities}
         wanted = dict(zip(given, map(model.canonical_key, whole), strict=True))
         found = {key: stored[canonical] for key, canonical in wanted.items() if canonical in stored}
         # The server may consider two keys equal although they differ in Python. An object found in this way is returned
@@ -278,10 +280,10 @@ class AsyncModelRepository(Generic[M]):
 
     async def add_many(self, entities: Iterable[M]) -> builtins.list[M]:
         """Insert many objects atomically in one statement, and return them with their generated values."""
-        listed, held, is_fast = self._prepared(entities)
+        listed, attribute_dicts, is_fast = self._prepare_write(entities)
         if is_fast:
             try:
-                return await self._add_directly(listed, held)
+                return await self._add_directly(listed, attribute_dicts)
             except DefaultNeedsSessionError as error:
                 self._note_default(error)
         await self._write_in_session(listed, lambda writer: writer.add(listed), are_added=True)
@@ -307,12 +309,12 @@ class AsyncModelRepository(Generic[M]):
 
     async def put_many(self, entities: Iterable[M], *, by: Iterable[object] | None = None) -> builtins.list[M]:
         """Insert or update many objects atomically, like `put`, and return them. Their keys must be distinct."""
-        listed, held, is_fast = self._prepared(entities)
-        objects_of(self._model).track_stored_nulls(listed)
-        keys, nulls_count = await self._put_key(held, by) if listed else ((), False)
+        listed, attribute_dicts, is_fast = self._prepare_write(entities)
+        preparer_of(self._model).track_stored_nulls(listed)
+        keys, nulls_count = await self._put_key(attribute_dicts, by) if listed else ((), False)
         if is_fast and not self._needs_session(READS):
             try:
-                return await self._put_directly(listed, held, keys, nulls_count=nulls_count)
+                return await self._put_directly(listed, attribute_dicts, keys, nulls_count=nulls_count)
             except DefaultNeedsSessionError as error:
                 self._note_default(error)
         await self._write_in_session(listed, lambda writer: writer.put(listed, keys, nulls_count=nulls_count))
@@ -331,20 +333,20 @@ class AsyncModelRepository(Generic[M]):
                 version.
             AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
-        _, (held,), is_fast = self._prepared([entity])
-        objects = objects_of(self._model if is_fast else model_of(type(entity)))
-        key, expected = objects.key_and_version(entity)
-        if is_fast and allowlist_of(self._model).allows_update(held):
+        _, (attributes,), is_fast = self._prepare_write([entity])
+        preparer = preparer_of(self._model if is_fast else model_of(type(entity)))
+        key, expected = preparer.key_and_version(entity)
+        if is_fast and allowlist_of(self._model).allows_update(attributes):
             originals: Originals = {}
             try:
-                values = objects.changes(entity, originals)
+                values = preparer.encode_changes(entity, originals)
             except DefaultNeedsSessionError as error:
                 self._note_default(error)
             else:
-                with self._transaction.apart([entity]):
-                    while not (rows := await self._write(objects.sql.update(key, values, expected), [values])):
-                        expected = self._own_version(entity, await self.get(*key), key, expected)
-                return self._take([entity], rows, originals)[0]
+                with self._transaction.without_autoflush([entity]):
+                    while not (rows := await self._write(preparer.sql.update(key, values, expected), [values])):
+                        expected = self._resolve_version_mismatch(entity, await self.get(*key), key, expected)
+                return self._apply_returned_rows([entity], rows, originals)[0]
         await self._update_in_session(entity, key, expected)
         return entity
 
@@ -364,20 +366,20 @@ class AsyncModelRepository(Generic[M]):
             AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
         model = self._model
-        objects = objects_of(self._model)
+        preparer = preparer_of(self._model)
         _require_criteria("update_many", criteria)
-        assigned = objects.assignments(values)
+        assigned = preparer.assignments(values)
         expressions = {name: value for name, value in assigned.items() if is_sql(value.__class__)}
-        sent = objects.sent(
+        sent = preparer.encode(
             {name: assigned[name] for name in model.checked_columns & assigned.keys() - expressions.keys()}
         )
         if not self._needs_session(WRITES):
             try:
-                sent = objects.renewed({}, assigned, {}) | sent
+                sent = preparer.compute_onupdate({}, assigned, {}) | sent
             except DefaultNeedsSessionError as error:
                 self._note_default(error)
             else:
-                update = objects.sql.update_matching(criteria, sent, expressions, returns_keys=self._needs_keys)
+                update = preparer.sql.update_matching(criteria, sent, expressions, returns_keys=self._needs_keys)
                 return len(await self._write(update, [sent])) or self._transaction.connection.affected
         assigned |= {name: value for name, value in sent.items() if model.values[name].is_sent_unchanged}
         return await self._change_in_session(
@@ -443,7 +445,7 @@ class AsyncModelRepository(Generic[M]):
             or (transaction.session is not None and any(transaction.session.fallback_reasons(call)))
         )
 
-    def _checked(self, load: Load, *, for_update: ForUpdate = False) -> Sequence[Any]:
+    def _validate_read_options(self, load: Load, *, for_update: ForUpdate = False) -> Sequence[Any]:
         """Check the options of a read, and return the items of `load`."""
         if for_update is not False:
             if for_update is not True and for_update != "skip_locked":
@@ -466,7 +468,7 @@ class AsyncModelRepository(Generic[M]):
         offset: int = 0,
         is_ordered: bool = True,
     ) -> builtins.list[M]:
-        related = self._checked(load, for_update=for_update)
+        related = self._validate_read_options(load, for_update=for_update)
         limit = None if limit is None else validation.integer("limit", limit, 0, 2**31 - 1)
         if offset.__class__ is not int or offset:
             offset = validation.integer("offset", offset, 0, 2**63 - 1)
@@ -478,7 +480,7 @@ class AsyncModelRepository(Generic[M]):
                 self._transaction, self._model, fallback.listed, self._model, statement, related
             )
         rows = await self._transaction.fetch_all(*listing.rows(limit, for_update, offset=offset, is_ordered=is_ordered))
-        return await self._loaded(rows, related)
+        return await self._load_objects(rows, related)
 
     async def _only(self, criteria: Sequence[Any], load: Load, for_update: ForUpdate) -> M | None:
         listing = Listing(self._model, criteria, None, is_paged=False)
@@ -489,14 +491,16 @@ class AsyncModelRepository(Generic[M]):
             raise ConflictError(f"more than one {self._model.name} matches: add a criterion, or use first() or list()")
         return entities[0] if entities else None
 
-    async def _named(self, name: str, load: Load, **others: str) -> M:
+    async def _get_by_name(self, name: str, load: Load, **others: str) -> M:
         model = self._model
-        related = self._checked(load)
+        related = self._validate_read_options(load)
         statement, values = model.named(name, **others)
         if self._needs_session(READS, related):
             entity = await self._only([getattr(model.model, key) == values[key] for key in values], related, False)
         else:
-            entity = self._single(await self._loaded(await self._transaction.fetch_all(statement, values), related))
+            entity = self._single(
+                await self._load_objects(await self._transaction.fetch_all(statement, values), related)
+            )
         if entity is None:
             raise NotFoundError(model.name, name, by_name=True)
         return entity
@@ -504,11 +508,13 @@ class AsyncModelRepository(Generic[M]):
     async def _page(self, listing: Listing[M], load: Load, after: str | None, limit: int) -> Page[M]:
         validation.integer("limit", limit, 1, MAX_ROWS)
         place = None if after is None else listing.after(after)
-        rows, entities = await self._batch(listing, self._checked(load), place, limit + 1, limit)
+        rows, entities = await self._batch(listing, self._validate_read_options(load), place, limit + 1, limit)
         return Page([*entities], listing.cursor(listing.place(rows[limit - 1])) if len(rows) > limit else None)
 
     def _stream(self, listing: Listing[M], load: Load, batch_size: int) -> AsyncGenerator[M, None]:
-        batches = self._batches(listing, self._checked(load), validation.integer("batch_size", batch_size, 1, MAX_ROWS))
+        batches = self._batches(
+            listing, self._validate_read_options(load), validation.integer("batch_size", batch_size, 1, MAX_ROWS)
+        )
 
         async def entities() -> AsyncGenerator[M, None]:
             async for _, batch in batches:
@@ -537,13 +543,13 @@ class AsyncModelRepository(Generic[M]):
             rows = await read_in_session(self._transaction, self._model, fallback.page, listing, related, place, size)
             return rows, [row[0] for row in rows[:wanted]]
         rows = await self._transaction.fetch_all(*listing.page(place, size))
-        return rows, await self._loaded(rows[:wanted], related) if related else self._model.load(rows[:wanted])
+        return rows, await self._load_objects(rows[:wanted], related) if related else self._model.load(rows[:wanted])
 
-    async def _loaded(self, rows: Sequence[Row], related: Sequence[Any]) -> builtins.list[M]:
+    async def _load_objects(self, rows: Sequence[Row], related: Sequence[Any]) -> builtins.list[M]:
         entities = [*self._model.load(rows)]
         for relationship in related if entities else ():
-            each = Related(self._model, relationship)
-            each.give(entities, await self._transaction.fetch_all(*each.select(entities)))
+            loader = Related(self._model, relationship)
+            loader.give(entities, await self._transaction.fetch_all(*loader.select(entities)))
         return entities
 
     @property
@@ -557,27 +563,31 @@ class AsyncModelRepository(Generic[M]):
     def _written_keys(self, session: AsyncPrivateSession) -> set[Any] | None:
         return session.written_keys if self._needs_keys else None
 
-    def _prepared(self, entities: Iterable[M]) -> tuple[builtins.list[M], builtins.list[dict[str, Any]], bool]:
+    def _prepare_write(self, entities: Iterable[M]) -> tuple[builtins.list[M], builtins.list[dict[str, Any]], bool]:
         """Validate the objects that are about to be written.
 
         Returns the objects, their `__dict__`s, and whether they can be written without a Session.
         """
-        objects = objects_of(self._model)
+        preparer = preparer_of(self._model)
         listed = validation.many("entities", entities)
-        held = objects.checked(listed)
-        has_plain_values = allowlist_of(self._model).allows_values(held)
+        attribute_dicts = preparer.validate(listed)
+        has_plain_values = allowlist_of(self._model).allows_values(attribute_dicts)
         if not has_plain_values:
-            objects.reject_related(held)
+            preparer.reject_related(attribute_dicts)
         subclasses = set(map(type, listed)) - {self._model.model}
         is_fast = has_plain_values and not self._needs_session(WRITES)
         if is_fast and subclasses:  # A subclass may have additional listeners.
-            models: list[Model[Any]] = [model_of(subclass) for subclass in subclasses]
+            models: list[ModelInfo[Any]] = [model_of(subclass) for subclass in subclasses]
             is_fast = not any(allowlist_of(model).blocks(WRITES, model.mapper) for model in models)
-        return listed, held, is_fast
+        return listed, attribute_dicts, is_fast
 
-    async def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:  # noqa: ARG002 - for subclasses
+    async def _put_key(
+        self,
+        attribute_dicts: Sequence[Mapping[str, Any]],  # noqa: ARG002 - for subclasses
+        by: Iterable[Any] | None,
+    ) -> tuple[Names, bool]:
         """Return the attributes by which `put` matches these objects, and whether NULL values match each other."""
-        return objects_of(self._model).columns.unique(by)
+        return preparer_of(self._model).columns.unique(by)
 
     def _note_default(self, error: DefaultNeedsSessionError) -> None:
         allowlist_of(self._model).add(f"default of {error} needs a conversion", (WRITES,))
@@ -611,7 +621,7 @@ class AsyncModelRepository(Generic[M]):
                 )
             except StaleRowError as stale:
                 try:
-                    expected = self._own_version(entity, await self.get(*key), key, expected)
+                    expected = self._resolve_version_mismatch(entity, await self.get(*key), key, expected)
                 except (ConflictError, NotFoundError) as error:
                     raise self._transaction.fail(error) if stale.has_written else error from None
 
@@ -629,36 +639,50 @@ class AsyncModelRepository(Generic[M]):
 
     # The fast path
 
-    async def _add_directly(self, entities: builtins.list[M], held: builtins.list[dict[str, Any]]) -> builtins.list[M]:
-        objects = objects_of(self._model)
+    async def _add_directly(
+        self, entities: builtins.list[M], attribute_dicts: builtins.list[dict[str, Any]]
+    ) -> builtins.list[M]:
+        preparer = preparer_of(self._model)
         originals: Originals = {}
-        batch = UniformBatch.of(self._model, objects.columns, entities, held) if len(held) >= SMALLEST else None
-        rows = await _in_chunks(
-            len(held), partial(batch.sent, held) if batch else lambda part: objects.new(held[part], originals)
+        batch = (
+            UniformBatch.of(self._model, preparer.columns, entities, attribute_dicts)
+            if len(attribute_dicts) >= MIN_BATCH_SIZE
+            else None
         )
-        with self._transaction.apart(entities):
+        rows = await _in_chunks(
+            len(attribute_dicts),
+            partial(batch.sent, attribute_dicts)
+            if batch
+            else lambda part: preparer.build_inserts(attribute_dicts[part], originals),
+        )
+        with self._transaction.without_autoflush(entities):
             stored = await self._insert(rows)
         if batch is None and len(entities) <= _CHUNK_SIZE:
-            return self._take(entities, stored, originals, is_added=True)
+            return self._apply_returned_rows(entities, stored, originals, is_added=True)
 
         def take(part: slice) -> list[M]:
             if batch is None:
-                return self._take(entities[part], stored[part], originals, is_added=True)
-            batch.take(entities[part], stored[part], self._transaction.writes)
+                return self._apply_returned_rows(entities[part], stored[part], originals, is_added=True)
+            batch.take(entities[part], stored[part], self._transaction.undo_log)
             return entities[part]
 
         # `perform` marks the transaction as failed if this step is cancelled halfway, so the caller has to roll back.
         return await self._transaction.perform(_in_chunks, len(entities), take)
 
     async def _put_directly(
-        self, entities: builtins.list[M], held: builtins.list[dict[str, Any]], by: Names, *, nulls_count: bool
+        self,
+        entities: builtins.list[M],
+        attribute_dicts: builtins.list[dict[str, Any]],
+        by: Names,
+        *,
+        nulls_count: bool,
     ) -> builtins.list[M]:
-        rows = objects_of(self._model).identified(held, by, nulls_count=nulls_count)
+        rows = preparer_of(self._model).build_put_rows(attribute_dicts, by, nulls_count=nulls_count)
         originals: Originals = {}
         self._transaction.require_transaction()
-        with self._transaction.apart(entities):
-            stored = await self._put(held, rows, by, originals)
-        return self._take(entities, [stored[number] for number in range(len(entities))], originals)
+        with self._transaction.without_autoflush(entities):
+            stored = await self._put(attribute_dicts, rows, by, originals)
+        return self._apply_returned_rows(entities, [stored[number] for number in range(len(entities))], originals)
 
     async def _write(self, statement: Bound, rows: Sequence[Sent]) -> builtins.list[Row]:
         """Execute a write statement. If the server rejects a value from `rows`, name its attribute in the error."""
@@ -677,15 +701,15 @@ class AsyncModelRepository(Generic[M]):
 
         Consecutive rows share a statement only if they all have explicit keys or all have generated keys.
         """
-        objects = objects_of(self._model)
+        preparer = preparer_of(self._model)
         stored: list[Row] = []
-        runs = [list(run) for _, run in groupby(rows, objects.columns.counted.intersection)]
+        runs = [list(run) for _, run in groupby(rows, preparer.columns.counted.intersection)]
         # A row that consists only of defaults needs its own INSERT.
-        runs = [each for run in runs for each in ([run] if any(run) else [[row] for row in run])]
+        runs = [part for run in runs for part in ([run] if any(run) else [[row] for row in run])]
         if len(runs) > 1:
             self._transaction.require_transaction()
         for run in runs:
-            stored += await self._write(objects.sql.insert(run, skip_existing=skip_existing, by=by), run)
+            stored += await self._write(preparer.sql.insert(run, skip_existing=skip_existing, by=by), run)
         if len(stored) < len(rows) and not skip_existing:
             message = f"a trigger or a rule skipped the insert of a {self._model.name}"
             # In autocommit mode, any rows that the trigger wrote instead are already committed.
@@ -694,22 +718,24 @@ class AsyncModelRepository(Generic[M]):
         return stored
 
     async def _put(
-        self, held: builtins.list[dict[str, Any]], rows: builtins.list[Sent], by: Names, originals: Originals
+        self, attribute_dicts: builtins.list[dict[str, Any]], rows: builtins.list[Sent], by: Names, originals: Originals
     ) -> dict[int, Row]:
         """Update the existing rows and insert the others. Return all stored rows, keyed by input index.
 
         ON CONFLICT DO UPDATE is not used, because it can fail when two transactions insert the same row into a table
         with a second unique key.
         """
-        objects = objects_of(self._model)
+        preparer = preparer_of(self._model)
         by_shape = defaultdict[object, list[int]](list)
         for number, row in enumerate(rows):
             by_shape[(*row, *(row[name] is None for name in by)) if row else None].append(number)
         keyless = by_shape.pop(None, [])
-        keyless_rows = objects.new([held[number] for number in keyless], originals, as_held=True)
+        keyless_rows = preparer.build_inserts(
+            [attribute_dicts[number] for number in keyless], originals, keep_nulls=True
+        )
         stored: dict[int, Row] = {}
         groups = [numbers for _, numbers in sorted(by_shape.items(), key=repr)]
-        keys = {number: objects.canonical_key(row, by) for number, row in enumerate(rows) if row}
+        keys = {number: preparer.canonical_key(row, by) for number, row in enumerate(rows) if row}
         is_locked = False
         for rounds_left in reversed(range(_MAX_PUT_ROUNDS)):
             differing, deferrable = await self._compare(rows, groups, by, stored)
@@ -719,16 +745,19 @@ class AsyncModelRepository(Generic[M]):
             # ON CONFLICT does not support deferrable unique constraints. Lock the key values explicitly instead, so
             # that concurrent calls do not insert the same key.
             if new and deferrable is Deferrable.KEY and not is_locked:
-                await self._transaction.fetch_all(*objects.sql.lock_keys([keys[number] for number in new]))
+                await self._transaction.fetch_all(*preparer.sql.lock_keys([keys[number] for number in new]))
                 is_locked = True
                 continue
             # Compute all default values before the first write. Computing a default may reveal that the call needs a
             # Session, and no row must have been written at that point.
             for number in keys:
                 # Discard any state left by an earlier attempt whose INSERT conflicted with a concurrent transaction.
-                originals.pop(id(held[number]), None)
-            renewed = {number: objects.renewed(held[number], rows[number], originals) for number in differing}
-            sent = [objects.new_with_key(held[number], rows[number], by, originals) for number in new]
+                originals.pop(id(attribute_dicts[number]), None)
+            renewed = {
+                number: preparer.compute_onupdate(attribute_dicts[number], rows[number], originals)
+                for number in differing
+            }
+            sent = [preparer.build_keyed_insert(attribute_dicts[number], rows[number], by, originals) for number in new]
             # On the last attempt, do not skip conflicts, so that the server reports which constraint is violated.
             skips = rounds_left > 0 and deferrable is not Deferrable.KEY
             if keyless_rows:
@@ -742,7 +771,7 @@ class AsyncModelRepository(Generic[M]):
                     if changes:
                         listed = [*changes]
                         sent = [*changes.values()]
-                        replace = objects.sql.replace(sent, by, [differing[number] for number in changes])
+                        replace = preparer.sql.replace(sent, by, [differing[number] for number in changes])
                         stored |= {listed[row[-1]]: row[:-1] for row in await self._write(replace, sent)}
             if len(stored) == len(rows):
                 return stored
@@ -763,13 +792,13 @@ class AsyncModelRepository(Generic[M]):
             InvalidInputError: The server considers two of the keys equal, for example under a case-insensitive
                 collation.
         """
-        objects = objects_of(self._model)
+        preparer = preparer_of(self._model)
         differing: dict[int, Row] = {}
         deferrable = Deferrable.NONE
         for numbers in groups:
             missing = [number for number in numbers if number not in stored]
             sent = [rows[number] for number in missing]
-            for row in await self._write(objects.sql.compare(sent, by), sent) if sent else ():
+            for row in await self._write(preparer.sql.compare(sent, by), sent) if sent else ():
                 differs, position = row[-2:]
                 if position < 0:
                     deferrable = min(deferrable, Deferrable(position))
@@ -777,33 +806,33 @@ class AsyncModelRepository(Generic[M]):
                     (differing if differs else stored)[missing[position]] = row[:-2]
         found = [*stored.values(), *differing.values()]
         if len(found) > 1 and len(set(map(repr, self._model.identities(found)))) < len(found):
-            raise self._transaction.fail(objects.duplicate_key(by))
+            raise self._transaction.fail(preparer.duplicate_key(by))
         return differing, deferrable
 
-    def _take(
+    def _apply_returned_rows(
         self, entities: builtins.list[M], rows: builtins.list[Row], originals: Originals, *, is_added: bool = False
     ) -> builtins.list[M]:
-        objects = objects_of(self._model)
-        writes = self._transaction.writes
+        preparer = preparer_of(self._model)
+        undo_log = self._transaction.undo_log
         for entity, row in zip(entities, self._model.read(rows), strict=True):
-            objects.take(entity, row, writes, originals, is_added=is_added)
+            preparer.apply_row(entity, row, undo_log, originals, is_added=is_added)
         return entities
 
-    def _own_version(self, entity: M, stored: M, key: builtins.list[Any], expected: object) -> Any:
+    def _resolve_version_mismatch(self, entity: M, stored: M, key: builtins.list[Any], expected: object) -> Any:
         """Handle a version mismatch. If it is not a real conflict, return the stored version for retrying the update.
 
         Raises:
             ConflictError: Another transaction has changed the object's data.
         """
         name = self._model.name
-        version = objects_of(model_of(type(stored))).columns.version
+        version = preparer_of(model_of(type(stored))).columns.version
         described = f"the {name} {self._model.describe_key(key)}"
         actual: Any = version and getattr(stored, version)
         if expected is None or actual == expected:
             raise ConflictError(
                 f"{described} was re-created concurrently, or a row-level security policy prevents the update"
             )
-        if actual == getattr(entity, UNDONE, None) or differ_unlisted(cast("Base", stored), cast("Base", entity)):
+        if actual == getattr(entity, UNDONE, None) or only_hidden_changed(cast("Base", stored), cast("Base", entity)):
             return actual
         raise ConflictError(
             f"{described} was read in version {expected}, but has version {actual}; read it and change it again",

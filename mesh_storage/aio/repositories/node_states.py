@@ -24,7 +24,7 @@ _MAX_AGE_S = 10 * CENTURY_S
 class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
     """The repository of node states."""
 
-    _aggregate = _entries = NODE_STATES
+    _statements = NODE_STATES
 
     @autocommits
     @idempotent
@@ -62,7 +62,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         """
         if not isinstance(patch, Mapping):
             raise InvalidInputError("patch must be a mapping", field="patch")
-        key = self._aggregate.check_key.one(node_id)
+        key = self._statements.check_key.one(node_id)
         merged = await self._fetch_one(sql.MERGE, key=key, patch=jsonb.dumps(dict(patch), "patch"))
         if merged is None:
             raise _not_an_object(node_id)
@@ -88,7 +88,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             rows = await self._transaction.fetch_all(sql.MERGE_MANY, arrays)
         merged = {state.node_id: state for state in NODE_STATES.load.many(rows)}
         if len(merged) < len(patches):
-            raise self._transaction.fail(_not_an_object(next(each for each in patches if each not in merged)))
+            raise self._transaction.fail(_not_an_object(next(patch for patch in patches if patch not in merged)))
         return [merged[node_id] for node_id in patches]
 
     @reads
@@ -112,7 +112,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         parameters = {
             "older_than": check_duration("older_than", older_than, _MAX_AGE_S, shortest=-_MAX_AGE_S),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
-            **sql.behind(after),
+            **sql.resume_parameters(after),
         }
         statement = sql.STALE
         if validation.flag("existing", existing):

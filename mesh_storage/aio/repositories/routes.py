@@ -12,13 +12,13 @@ from mesh_storage.models.type_variables import RouteT
 from mesh_storage.nodes.route_directions import ROUTES, RouteDirection, build_conditions, check_direction
 from mesh_storage.orm.criteria_cache import Query
 from mesh_storage.orm.listeners import READS
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import reads
 
 
 @cache
-def _select_routes(model: Model[Any], direction: RouteDirection, *, has_target: bool) -> Query:
+def _select_routes(model: ModelInfo[Any], direction: RouteDirection, *, has_target: bool) -> Query:
     """Select the routes of node `a`, optionally only those whose other end is node `b`.
 
     The two directions are combined with UNION ALL rather than OR, so that each direction uses its own index.
@@ -32,7 +32,7 @@ def _select_routes(model: Model[Any], direction: RouteDirection, *, has_target: 
 class AsyncRouteRepository(AsyncModelRepository[RouteT]):
     """The repository of routes."""
 
-    _model: Model[Any] = ROUTES
+    _model: ModelInfo[Any] = ROUTES
 
     @reads
     async def between(self, a: str, b: str) -> list[RouteT]:

@@ -31,7 +31,7 @@ _PUT_CHANGED = ROUTING_TABLE.of_many(
 class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
     """The repository of the routing table."""
 
-    _aggregate = _entries = ROUTING_TABLE
+    _statements = ROUTING_TABLE
 
     @autocommits
     @idempotent
@@ -57,7 +57,7 @@ class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
         Unchanged routes are not rewritten. Other writers of the table wait until this unit of work ends.
         """
         arrays, _ = self._arrays(routes)
-        self._transaction.check_sees_present()
+        self._transaction.require_no_snapshot()
         await self._transaction.execute(_LOCK)
         await self._transaction.execute(_DELETE_OTHERS, {"kept": arrays["key"]})
         if routes:

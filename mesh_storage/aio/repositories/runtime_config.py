@@ -16,7 +16,7 @@ from mesh_storage.util.durations import Duration
 class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):
     """The repository of the runtime configuration."""
 
-    _aggregate = _entries = _expiring = RUNTIME_CONFIG
+    _statements = RUNTIME_CONFIG
 
     @autocommits
     @idempotent_if(is_unconditional)

@@ -22,7 +22,7 @@ def _item(entry: ConfigEntry) -> Item:
     return {name: getattr(entry, name) for name in ("key", "value", "version", "updated_at", "expires_at")}
 
 
-def _existing(storage: MeshStorage, key: str) -> ConfigEntry:
+def _get_entry(storage: MeshStorage, key: str) -> ConfigEntry:
     entry = storage.runtime_config.find(key)
     if entry is None:
         raise NotFoundError("ConfigEntry", key, message=f"there is no setting {key!r}; see `mesh-storage config list`")
@@ -34,7 +34,7 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 
 
 def _get(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    entry = _existing(storage, options.key)
+    entry = _get_entry(storage, options.key)
     return Exit.OK, _item(entry), as_json(entry.value, indent=2)
 
 
@@ -51,7 +51,7 @@ def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 
 
 def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    storage.runtime_config.delete(_existing(storage, options.key).key)
+    storage.runtime_config.delete(_get_entry(storage, options.key).key)
     return Exit.OK, {"deleted": options.key}, f"deleted setting {options.key!r}"
 
 

@@ -90,7 +90,9 @@ def item_table(items: list[Item], columns: Columns | Callable[[list[Item]], Colu
     """Return a table of items."""
     if callable(columns):
         columns = columns(items)
-    rows = ([item[each] if isinstance(each, str) else each(item) for each in columns.values()] for item in items)
+    rows = (
+        [item[column] if isinstance(column, str) else column(item) for column in columns.values()] for item in items
+    )
     return table([*columns], rows)
 
 
@@ -106,8 +108,8 @@ def all_pages(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
 
 def warn(options: argparse.Namespace, *warnings: str) -> None:
     """Print warnings to stderr, unless the output is JSON."""
-    for each in () if options.json else warnings:
-        show(f"mesh-storage: warning: {each}", error=True)
+    for warning in () if options.json else warnings:
+        show(f"mesh-storage: warning: {warning}", error=True)
 
 
 def counted(number: int, noun: str) -> str:

@@ -30,7 +30,7 @@ def node_named(uow: UnitOfWork, name: str, mesh_name: str | None) -> Node:
     nodes = nodes or uow.nodes.list(Node.id == name, mesh_id=mesh_id, load=[Node.mesh])
     if len(nodes) > 1:
         meshes = ", ".join(
-            f"none (use the id {each.id})" if each.mesh is None else repr(each.mesh.name) for each in nodes
+            f"none (use the id {node.id})" if node.mesh is None else repr(node.mesh.name) for node in nodes
         )
         raise InvalidInputError(f"several nodes are named {name!r}; choose with --mesh: {meshes}", field="mesh")
     if not nodes:

@@ -82,12 +82,14 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         # A message can be addressed to a node's id, or to its name if that name identifies the node.
         is_shared = uow.nodes.count(Node.name == node.name) > 1
         receivers = [node.id] if is_shared else [node.name, node.id]
-        backlogs: list[Item] = [{"receiver": each} | asdict(uow.messages.backlog(each)) for each in receivers]
+        backlogs: list[Item] = [
+            {"receiver": receiver} | asdict(uow.messages.backlog(receiver)) for receiver in receivers
+        ]
     item = _item(node, None if node.mesh is None else node.mesh.name, state)
     value = None if state is None else state.state
     links = [*routes.items(storage, routes.touching(node))]
-    total = {name: sum(each[name] for each in backlogs) for name in queue.COUNTS}
-    shown = [backlogs[0], *(each for each in backlogs[1:] if any(map(each.get, queue.COUNTS)))]
+    total = {name: sum(backlog[name] for backlog in backlogs) for name in queue.COUNTS}
+    shown = [backlogs[0], *(backlog for backlog in backlogs[1:] if any(map(backlog.get, queue.COUNTS)))]
     fields = item | {"state": value, "routes": links, "backlog": total}
     if options.json:
         return Exit.OK, fields, ""

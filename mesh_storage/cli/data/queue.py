@@ -84,9 +84,9 @@ def _backlog(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 
 def _dead(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     items = (
-        {"message_id": each.message.id, "from_node": each.message.from_node}
-        | {name: getattr(each, name) for name in ("receiver", "key", "attempts", "dead_at", "reason")}
-        for each in all_pages(storage.messages.dead, options.receiver)
+        {"message_id": letter.message.id, "from_node": letter.message.from_node}
+        | {name: getattr(letter, name) for name in ("receiver", "key", "attempts", "dead_at", "reason")}
+        for letter in all_pages(storage.messages.dead, options.receiver)
     )
     answer = listing(options, "dead letters", add_node_names(storage, items), _DEAD_COLUMNS)
     _point_out_ids(options, storage, "dead")
@@ -204,7 +204,9 @@ def _redrive(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     if options.receiver is None and not options.all:
         options.usage_error("one of the arguments RECEIVER --all --message is required")
     with storage.begin() as uow:
-        receivers = {each.receiver for each in all_pages(uow.messages.dead)} if options.all else {str(options.receiver)}
+        receivers = (
+            {letter.receiver for letter in all_pages(uow.messages.dead)} if options.all else {str(options.receiver)}
+        )
         count = sum(uow.messages.redrive(receiver) for receiver in sorted(receivers))
     _point_out_ids(options, storage, "dead")
     text = f"queued {counted(count, 'dead letter')} again"

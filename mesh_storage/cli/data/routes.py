@@ -92,7 +92,7 @@ def _chosen(uow: UnitOfWork, options: argparse.Namespace) -> Route:
             "Route", options.source, message=f"there is no route {described}; see `mesh-storage routes list`"
         )
     if len(routes) > 1:
-        ids = ", ".join(each.id for each in routes)
+        ids = ", ".join(route.id for route in routes)
         raise InvalidInputError(f"there are {len(routes)} routes {described}; pass one of their ids instead: {ids}")
     return uow.routes.get(routes[0].id, load=_ENDS)
 

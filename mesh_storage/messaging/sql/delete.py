@@ -34,10 +34,10 @@ _DELETE_OUTCOMES = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = A
 
 
 _ARE_LOCKED = "(SELECT count(*) FROM locks) >= 0"
-"""An always-true condition that forces the server to take the locks in `_deleting` first."""
+"""An always-true condition that forces the server to take the locks in `_build_delete` first."""
 
 
-def _deleting(sql: str, condition: str = "true") -> dict[bool, Statement]:
+def _build_delete(sql: str, condition: str = "true") -> dict[bool, Statement]:
     """Build a statement that deletes messages, in a single-server variant and a distributed variant.
 
     `sql` contains the statement's CTEs and final query. Both variants first lock the ordering groups
@@ -58,7 +58,7 @@ def _deleting(sql: str, condition: str = "true") -> dict[bool, Statement]:
 
 
 _HEADS = "array_agg(receiver), array_agg(key), array_agg(seq) FROM heads"
-DELETE = _deleting(
+DELETE = _build_delete(
     f"""
     old AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE {_ARE_LOCKED} AND id IN {GIVEN_IDS}),
     {_DELETED},
@@ -125,7 +125,7 @@ that were first in their ordering groups.
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
 # The UPDATE changes no values, and only locks the dead-lettered or expired deliveries. It skips any delivery that
 # another transaction has redriven since this statement started.
-DELETE_UNDELIVERED = _deleting(
+DELETE_UNDELIVERED = _build_delete(
     f"""
     dead AS (
         UPDATE mesh_deliveries SET state = state

@@ -63,7 +63,7 @@ def reuse_orphan(*, expires: bool) -> str:
     """
 
 
-def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
+def _build_queue_statements(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
     """Return the statements that queue the messages returned by the SQL query `stored`.
 
     The dictionary key is True if the deliveries have an expiry time.
@@ -82,7 +82,7 @@ _TO_RECEIVERS = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
 
 
 def _send(stored: str) -> dict[bool, Statement]:
-    return _queueing(stored, "stored.id, input.receiver", _TO_RECEIVERS, "timestamp, created_at")
+    return _build_queue_statements(stored, "stored.id, input.receiver", _TO_RECEIVERS, "timestamp, created_at")
 
 
 def _send_keyed(stored: str) -> dict[bool, Statement]:
@@ -128,7 +128,7 @@ _NEW_MANY = f"""
     FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input (id, from_node, to_node, content, timestamp)
     ON CONFLICT DO NOTHING RETURNING id, to_node
 """
-SEND_MANY = _queueing(
+SEND_MANY = _build_queue_statements(
     _NEW_MANY,
     values="stored.id, stored.to_node",
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
@@ -136,7 +136,7 @@ SEND_MANY = _queueing(
 )
 # A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
 # format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
-QUEUE_MANY = _queueing(
+QUEUE_MANY = _build_queue_statements(
     f"""
     UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
     WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued

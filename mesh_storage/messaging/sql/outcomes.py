@@ -113,9 +113,9 @@ STORED = statement("SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_mess
 
 def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
     return {
-        "receiver": [each.receiver for each in deliveries],
-        "message_id": [each.message.id for each in deliveries],
-        "token": [each.token for each in deliveries],
+        "receiver": [delivery.receiver for delivery in deliveries],
+        "message_id": [delivery.message.id for delivery in deliveries],
+        "token": [delivery.token for delivery in deliveries],
     }
 
 

@@ -110,16 +110,16 @@ BURY = _settle(
 # The following statements handle one delivery at a time. They avoid array parameters, which cost more on the client.
 
 
-def _of_one(which: str = "", *, receiver: str = ":receiver") -> str:
+def _match_one(which: str = "", *, receiver: str = ":receiver") -> str:
     return f"d.receiver = {receiver} AND d.message_id = :{which}message_id AND d.token = :{which}token AND {IS_HELD}"
 
 
 def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
-    following = _of_one("next_", receiver=":next_receiver" if several else ":receiver")
+    following = _match_one("next_", receiver=":next_receiver" if several else ":receiver")
     counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]
     return statement(
         f"""
-        WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_of_one()} RETURNING 1)
+        WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_match_one()} RETURNING 1)
         SELECT {", ".join(reversed(counts) if next_first else counts)}
         """,
     )
@@ -127,8 +127,8 @@ def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
 
 _ACK = "DELETE FROM mesh_deliveries AS d WHERE d.key IS NULL AND"
 _ATTEMPT = "UPDATE mesh_deliveries AS d SET attempts = :attempts WHERE"
-ACK_ONE = statement(f"{_ACK} {_of_one()}")
-ATTEMPT = statement(f"{_ATTEMPT} {_of_one()}")
+ACK_ONE = statement(f"{_ACK} {_match_one()}")
+ATTEMPT = statement(f"{_ATTEMPT} {_match_one()}")
 ACK_AND_ATTEMPT = {
     (several, next_first): _ack_and_attempt(several=several, next_first=next_first)
     for several in (False, True)
@@ -230,9 +230,11 @@ def of_several(deliveries: Sequence[Delivery]) -> bool:
 def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
     """Return the parameters that identify the leases of the deliveries, which must be sorted by receiver."""
     return {
-        "receiver": [each.receiver for each in deliveries] if of_several(deliveries) else deliveries[0].receiver,
-        "message_id": [each.message.id for each in deliveries],
-        "token": [each.token for each in deliveries],
+        "receiver": [delivery.receiver for delivery in deliveries]
+        if of_several(deliveries)
+        else deliveries[0].receiver,
+        "message_id": [delivery.message.id for delivery in deliveries],
+        "token": [delivery.token for delivery in deliveries],
     }
 
 

@@ -74,21 +74,23 @@ class MessageListingStatements:
     def __init__(self, *ends: str) -> None:
         self._ends = "".join(f"{end} = :{end} AND " for end in ends)
         self.pages = {
-            (by_receiver, newest_first, behind): self._listing(order, newest_first=newest_first, behind=behind)
+            (by_receiver, newest_first, has_start): self._build_page(
+                order, newest_first=newest_first, has_start=has_start
+            )
             for by_receiver, order in _ORDER.items()
-            for newest_first, behind in ((False, True), (True, True), (True, False))
+            for newest_first, has_start in ((False, True), (True, True), (True, False))
         }
         """The statements that fetch one page, in a dictionary keyed by three flags. The first flag adds the receiver to
         the sort key. The second flag lists the newest messages first. The third flag starts the page after a given sort
         key, and is always set when the oldest messages come first."""
         self.count = self._within("SELECT count(*) FROM mesh_messages", "(timestamp, id) > (:time, :id)")
 
-    def _listing(self, order: tuple[str, ...], *, newest_first: bool, behind: bool) -> Statement:
+    def _build_page(self, order: tuple[str, ...], *, newest_first: bool, has_start: bool) -> Statement:
         sort_key = ", ".join(order)
         start = ", ".join(f":{name}" for name in START[: len(order)])
         if not newest_first:
             return self._within(_SELECT, f"({sort_key}) > ({start})", f"ORDER BY {sort_key} LIMIT :limit")
-        condition = f"({sort_key}) < ({start}) AND " * behind + "timestamp >= :first"
+        condition = f"({sort_key}) < ({start}) AND " * has_start + "timestamp >= :first"
         return self._within(_SELECT, condition, f"ORDER BY {' DESC, '.join(order)} DESC LIMIT :limit")
 
     def _within(self, select: str, condition: str, order: str = "") -> Statement:
@@ -96,7 +98,7 @@ class MessageListingStatements:
         return Statement(sql, time="bigint", first="bigint", last="bigint", limit="integer")
 
 
-_TRAFFIC = {
+_LISTINGS = {
     (False, False): MessageListingStatements(),
     (True, False): MessageListingStatements("to_node"),
     (False, True): MessageListingStatements("from_node"),
@@ -147,7 +149,7 @@ def is_same(stored: Message, values: dict[str, Any]) -> bool:
     )
 
 
-def traffic_of(
+def listing_statements(
     to_node: str | None, from_node: str | None, since: int | datetime | None, until: int | datetime | None
 ) -> tuple[MessageListingStatements, dict[str, Any]]:
     """Return the listing statements and parameters for a message filter.
@@ -167,14 +169,14 @@ def traffic_of(
     for name, node in (("to_node", to_node), ("from_node", from_node)):
         if node is not None:
             parameters[name] = validation.text(name, node, NAME_LENGTH)
-    return _TRAFFIC[to_node is not None, from_node is not None], parameters
+    return _LISTINGS[to_node is not None, from_node is not None], parameters
 
 
 def criteria_of(
     to_node: str | None, from_node: str | None, since: int | datetime | None, until: int | datetime | None
 ) -> list[Any]:
     """Return a message filter as a list of SQLAlchemy criteria."""
-    _, parameters = traffic_of(to_node, from_node, since, until)
+    _, parameters = listing_statements(to_node, from_node, since, until)
     ends = [_TABLE.c[name] == parameters[name] for name in ("to_node", "from_node") if name in parameters]
     return [*ends, _TABLE.c.timestamp.between(parameters["time"], parameters["last"])]
 

@@ -13,13 +13,13 @@ from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.criteria_cache import Expressions
 from mesh_storage.orm.fallback import reading
 from mesh_storage.orm.fallback.moved_children import check_cascade
-from mesh_storage.orm.model_info import Model
-from mesh_storage.orm.write_values import objects_of
+from mesh_storage.orm.model_info import ModelInfo
+from mesh_storage.orm.write_values import preparer_of
 
 IdentityKeys = set[Any]
 
 
-def delete(session: Session, model: Model[Any], key: Sequence[Any], *, cascade: bool, given: object) -> bool:
+def delete(session: Session, model: ModelInfo[Any], key: Sequence[Any], *, cascade: bool, given: object) -> bool:
     """Delete the object with the given primary key, and return whether it existed.
 
     `given` is the caller's object, or None if the caller passed only the key.
@@ -32,7 +32,7 @@ def delete(session: Session, model: Model[Any], key: Sequence[Any], *, cascade: 
     return entity is not None
 
 
-def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], written: IdentityKeys | None) -> int:
+def delete_many(session: Session, model: ModelInfo[Any], criteria: Sequence[Any], written: IdentityKeys | None) -> int:
     """Delete the matching rows and return the row count.
 
     If a single DELETE statement is used, the identity map keys of the deleted rows are added to `written`.
@@ -40,14 +40,14 @@ def delete_many(session: Session, model: Model[Any], criteria: Sequence[Any], wr
     conditions = Expressions(criteria).for_session(model.entities)
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
-    entities = [row[0] for row in _locked(session, model, conditions)]
+    entities = [row[0] for row in _lock_rows(session, model, conditions)]
     _delete_objects(session, entities, cascade=False)
     return len(entities)
 
 
 def update_many(
     session: Session,
-    model: Model[Any],
+    model: ModelInfo[Any],
     criteria: Sequence[Any],
     values: Mapping[str, Any],
     written: IdentityKeys | None,
@@ -60,12 +60,12 @@ def update_many(
     conditions = Expressions(criteria, list(expressions.values()), order_field="values").for_session(model.entities)
     has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
     if _has_one_table(model) and (model.counts_versions or not has_generator):
-        version = objects_of(model).columns.version
+        version = preparer_of(model).columns.version
         counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
         assignments = {model.columns[name]: value for name, value in {**counted, **values}.items()}
         return _execute(session, model, sa.update(model.model).where(*conditions).values(assignments), written)
     # Evaluate the expressions in the SELECT, because an UPDATE of one table cannot refer to the model's other tables.
-    rows = _locked(session, model, conditions, *(each.label(None) for each in expressions.values()))
+    rows = _lock_rows(session, model, conditions, *(expression.label(None) for expression in expressions.values()))
     for entity, *computed in rows:
         for name, value in {**values, **dict(zip(expressions, computed, strict=True))}.items():
             setattr(entity, name, value)
@@ -73,7 +73,7 @@ def update_many(
     return len(rows)
 
 
-def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: str, value: object) -> bool:
+def set_column(session: Session, model: ModelInfo[Any], key: Sequence[Any], name: str, value: object) -> bool:
     """Set one column of the object with the given primary key, and return whether the object exists.
 
     The value is assigned through SQLAlchemy's attribute, bypassing any descriptor that hides the column.
@@ -85,11 +85,13 @@ def set_column(session: Session, model: Model[Any], key: Sequence[Any], name: st
     return entity is not None
 
 
-def _has_one_table(model: Model[Any]) -> bool:
-    return model.can_lock and all(each.persist_selectable is model.table for each in model.mapper.self_and_descendants)
+def _has_one_table(model: ModelInfo[Any]) -> bool:
+    return model.can_lock and all(
+        mapper.persist_selectable is model.table for mapper in model.mapper.self_and_descendants
+    )
 
 
-def _execute(session: Session, model: Model[Any], statement: Any, written: IdentityKeys | None) -> int:
+def _execute(session: Session, model: ModelInfo[Any], statement: Any, written: IdentityKeys | None) -> int:
     options = {"synchronize_session": False}
     if written is None:
         result: Any = session.execute(statement, execution_options=options)
@@ -99,7 +101,7 @@ def _execute(session: Session, model: Model[Any], statement: Any, written: Ident
     return len(keys)
 
 
-def _locked(session: Session, model: Model[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
+def _lock_rows(session: Session, model: ModelInfo[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
     rows = model.locked(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
     return list(session.execute(rows.options(*reading.options(model))).unique(lambda row: id(row[0])))
 
@@ -113,9 +115,9 @@ def _delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool)
     for entity in entities:
         mapper = sa.inspect(entity).mapper
         if not (cascade or mapper.dispatch.before_delete or mapper.dispatch.after_delete):
-            for each in mapper.relationships:
-                cascades = each.direction is not MANYTOONE or each.cascade.delete
-                if cascades and not each.viewonly and each.lazy not in ("dynamic", "write_only"):
-                    set_committed_value(entity, each.key, [] if each.uselist else None)
+            for relationship in mapper.relationships:
+                cascades = relationship.direction is not MANYTOONE or relationship.cascade.delete
+                if cascades and not relationship.viewonly and relationship.lazy not in ("dynamic", "write_only"):
+                    set_committed_value(entity, relationship.key, [] if relationship.uselist else None)
         session.delete(entity)
     session.flush()

@@ -13,7 +13,7 @@ from sqlalchemy.orm import InstanceState, Session, make_transient
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import UNDONE, Versioned
 from mesh_storage.models.inspection import version_name
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.fallback.duplicate_reads import DuplicateReads
 from mesh_storage.orm.fallback.moved_children import skip_moved_children
 from mesh_storage.orm.fallback.relationship_changes import RelationshipChange
@@ -85,7 +85,7 @@ class LentObjects:
         for snapshot in self._snapshots:
             snapshot.restore()
 
-    def note_written(self, writes: UndoLog, *, keep_defaults: bool) -> None:
+    def note_written(self, undo_log: UndoLog, *, keep_defaults: bool) -> None:
         """Record the changes that the repository call made to the objects, so that a rollback can undo them.
 
         If `keep_defaults` is true, values that came from Python defaults remain on the objects after a rollback.
@@ -93,9 +93,9 @@ class LentObjects:
         for entity, snapshot in zip(self._attached, self._snapshots, strict=True):
             is_written = id(entity) in self._given or snapshot.was_new
             if is_written and (undo := model_of(entity.__class__).note_loaded(entity)) is not None:
-                writes.before.append(undo)
+                undo_log.before.append(undo)
             snapshot.note_result(keep_defaults=keep_defaults)
-            writes.before.append(snapshot.undo)
+            undo_log.before.append(snapshot.undo)
 
     @contextmanager
     def _only_requested_changes(self) -> Generator[None]:
@@ -150,10 +150,10 @@ class _Snapshot:
 
     def restore(self) -> None:
         state = self.state
-        held = state.dict
-        for name in held.keys() - self._before.keys():
-            del held[name]
-        held.update(self._before)
+        attributes = state.dict
+        for name in attributes.keys() - self._before.keys():
+            del attributes[name]
+        attributes.update(self._before)
         state.committed_state.clear()
         self._restore_state(state)
 
@@ -161,12 +161,12 @@ class _Snapshot:
         """Record which attributes the call has set, so that a rollback does not undo the caller's later changes."""
         state = self.state
         before = self._before
-        held = state.dict
+        attributes = state.dict
         kept = model_of(state.class_).python_defaults if keep_defaults else ()
         self._after = {
             name: value
-            for name in held.keys() | before.keys()
-            if (value := held.get(name, _ABSENT)) is not before.get(name, _ABSENT)
+            for name in attributes.keys() | before.keys()
+            if (value := attributes.get(name, _ABSENT)) is not before.get(name, _ABSENT)
             and not (name in kept and before.get(name) is None)
         }
         self._before = {name: before[name] for name in self._after.keys() & before.keys()}
@@ -176,15 +176,15 @@ class _Snapshot:
         if entity is None:
             return
         state = self.state
-        held = self.state.dict
+        attributes = self.state.dict
         if issubclass(entity.__class__, Versioned):
-            setattr(entity, UNDONE, held.get(version_name(entity.__class__)))
+            setattr(entity, UNDONE, attributes.get(version_name(entity.__class__)))
         if self.was_new:
             make_transient(entity)
         for name, value in self._after.items():
-            if held.get(name, _ABSENT) is value:
-                held.pop(name, None)
-                held.update({name: self._before[name]} if name in self._before else {})
+            if attributes.get(name, _ABSENT) is value:
+                attributes.pop(name, None)
+                attributes.update({name: self._before[name]} if name in self._before else {})
         if state.session is None:
             self._restore_state(state)
         # The caller has added the object to a session in the meantime. Expire the object, as a session does on
@@ -206,7 +206,7 @@ class _Snapshot:
 
 def _with_related(given: list[Any]) -> list[Any]:
     """Return the given objects and all objects reachable through their modified relationships."""
-    found = {id(each): each for each in given}
+    found = {id(entity): entity for entity in given}
     pending = list(given)
     while pending:
         state = inspect(pending.pop())
@@ -252,10 +252,10 @@ def _hidden(entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], It
     removed: list[tuple[dict[str, Any], dict[str, Any]]] = []
     for state in map(inspect, entities):
         if state.mapper.relationships:
-            held = state.dict
-            removed.append((held, {name: held.pop(name) for name in held.keys() & names_of(state)}))
+            attributes = state.dict
+            removed.append((attributes, {name: attributes.pop(name) for name in attributes.keys() & names_of(state)}))
     try:
         yield
     finally:
-        for held, values in removed:
-            held.update(values)
+        for attributes, values in removed:
+            attributes.update(values)

@@ -19,7 +19,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.fallback.relationship_changes import RelationshipChange, State
 from mesh_storage.orm.model_info import model_of
-from mesh_storage.orm.write_values import objects_of
+from mesh_storage.orm.write_values import preparer_of
 
 _ABSENT = object()
 
@@ -51,8 +51,8 @@ class DuplicateReads:
         by_key: dict[Any, State] = {}
         for state in self._states:
             if state.key is not None:
-                held = session.identity_map.get(state.key)
-                first = by_key.setdefault(state.key, state if held is None else instance_state(held))
+                in_session = session.identity_map.get(state.key)
+                first = by_key.setdefault(state.key, state if in_session is None else instance_state(in_session))
                 if first is not state:
                     self._representatives[state] = first
                     self._before[first] = first.obj(), dict(first.dict)
@@ -176,7 +176,7 @@ class DuplicateReads:
         """Update a duplicate's foreign keys, version and so on. A duplicate that was stale keeps its old version."""
         entity, before = self._before[representative]
         model = model_of(duplicate.class_)
-        overwritten = objects_of(model).columns.overwritten
+        overwritten = preparer_of(model).columns.overwritten
         for name, column in model.columns.items():
             value = duplicate.dict.get(name, _ABSENT)
             is_written = representative.dict.get(name, _ABSENT) is not before.get(name, _ABSENT)
@@ -195,27 +195,27 @@ def _tracks_parents(relationship: RelationshipProperty[Any]) -> bool:
     return relationship.direction is ONETOMANY or relationship.single_parent
 
 
-def _check_columns(given: State, held: State) -> None:
+def _check_columns(given: State, in_session: State) -> None:
     """Check that a given object's column changes can be written together with those of the session's object."""
     model = model_of(given.class_)
-    changed = held.committed_state.keys() & model.columns.keys()
+    changed = in_session.committed_state.keys() & model.columns.keys()
     for name in changed & given.committed_state.keys():
-        if model.columns[name].type.compare_values(given.dict.get(name), held.dict.get(name)) is not True:
+        if model.columns[name].type.compare_values(given.dict.get(name), in_session.dict.get(name)) is not True:
             raise _contradiction(given, name)
-    version = objects_of(model).columns.version
+    version = preparer_of(model).columns.version
     if version in given.dict and version not in given.committed_state:
         assert version is not None
-        if not changed and given.dict[version] != held.dict.get(version) and held.session is not None:
-            held.session.refresh(held.obj(), model.columns.keys() - model.unlisted)
-        if given.dict[version] != getattr(held.obj(), version):
+        if not changed and given.dict[version] != in_session.dict.get(version) and in_session.session is not None:
+            in_session.session.refresh(in_session.obj(), model.columns.keys() - model.unlisted)
+        if given.dict[version] != getattr(in_session.obj(), version):
             raise _contradiction(given, version) if changed else StaleDataError
 
 
-def _move_columns(given: State, held: State) -> None:
+def _move_columns(given: State, in_session: State) -> None:
     for name in given.committed_state.keys() & model_of(given.class_).columns.keys():
-        held.dict[name] = given.dict.get(name)
-        flag_modified(held.obj(), name)
-        held.committed_state[name] = given.committed_state[name]
+        in_session.dict[name] = given.dict.get(name)
+        flag_modified(in_session.obj(), name)
+        in_session.committed_state[name] = given.committed_state[name]
 
 
 def _contradiction(state: State, name: str) -> InvalidInputError:

@@ -12,12 +12,14 @@ from sqlalchemy import orm
 
 from mesh_storage.orm.criteria_cache import Expressions
 from mesh_storage.orm.keyset import KeysetPosition, Listing
-from mesh_storage.orm.model_info import ForUpdate, M, Model, model_of
+from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 
 _EAGER = ("joined", "selectin", "subquery", "immediate", False)
 
 
-def by_key(session: orm.Session, model: Model[M], key: Sequence[Any], load: Sequence[Any], lock: ForUpdate) -> M | None:
+def by_key(
+    session: orm.Session, model: ModelInfo[M], key: Sequence[Any], load: Sequence[Any], lock: ForUpdate
+) -> M | None:
     """Return the object with the given primary key, or None."""
     entity = session.get(model.model, tuple(key), options=options(model, load), with_for_update=model.lock(lock))
     prepare_for_detaching(session)
@@ -25,7 +27,7 @@ def by_key(session: orm.Session, model: Model[M], key: Sequence[Any], load: Sequ
     return entity
 
 
-def listed(session: orm.Session, model: Model[M], statement: Any, load: Sequence[Any]) -> list[M]:
+def listed(session: orm.Session, model: ModelInfo[M], statement: Any, load: Sequence[Any]) -> list[M]:
     """Return the objects that a query selects."""
     return [row[0] for row in _rows(session, statement.options(*options(model, load)), load)]
 
@@ -44,27 +46,30 @@ def page(
     return rows
 
 
-def count(session: orm.Session, model: Model[Any], criteria: Sequence[Any]) -> int:
+def count(session: orm.Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> int:
     """Return the number of rows that match the criteria."""
-    return int(session.execute(_matching(model, criteria, sa.func.count())).scalar_one())
+    return int(session.execute(_select_matching(model, criteria, sa.func.count())).scalar_one())
 
 
-def exists(session: orm.Session, model: Model[Any], criteria: Sequence[Any]) -> bool:
+def exists(session: orm.Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> bool:
     """Return whether any row matches the criteria."""
-    return session.execute(_matching(model, criteria, sa.true()).limit(1)).first() is not None
+    return session.execute(_select_matching(model, criteria, sa.true()).limit(1)).first() is not None
 
 
-def options(model: Model[Any], load: Sequence[Any] = ()) -> list[Any]:
+def options(model: ModelInfo[Any], load: Sequence[Any] = ()) -> list[Any]:
     """Return the loader options for `load=`, which load all columns but only the requested relationships."""
     relationships: list[orm.RelationshipProperty[Any]] = [
-        each for each in load if issubclass(type(each), orm.RelationshipProperty)
+        item for item in load if issubclass(type(item), orm.RelationshipProperty)
     ]
-    given = [each for each in load if not issubclass(type(each), orm.RelationshipProperty)]
+    given = [item for item in load if not issubclass(type(item), orm.RelationshipProperty)]
     mapper = model.mapper
     chosen = [*given, *map(_loader, relationships), *_subclass_columns(model)]
     # Do not add the default loader options, which could conflict with the caller's options for the same attributes.
     if given:
-        return [*chosen, *(orm.undefer(each.class_attribute) for each in mapper.column_attrs if each.deferred)]
+        return [
+            *chosen,
+            *(orm.undefer(attribute.class_attribute) for attribute in mapper.column_attrs if attribute.deferred),
+        ]
     return [*chosen, *_defaults(model, *relationships)]
 
 
@@ -90,7 +95,7 @@ def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
     The fast path returns collections in primary key order too. Without sorting, a Session's order would depend on the
     query plan, which can change whenever the table is analyzed.
     """
-    relationships: list[Any] = [each for each in load if issubclass(type(each), orm.RelationshipProperty)]
+    relationships: list[Any] = [item for item in load if issubclass(type(item), orm.RelationshipProperty)]
     for relationship in relationships:
         if relationship.uselist and not relationship.order_by:
             for entity in entities:
@@ -105,7 +110,7 @@ def _primary_key(entity: Any) -> Any:
     return sa.inspect(entity).identity or ()
 
 
-def _matching(model: Model[Any], criteria: Sequence[Any], column: Any) -> Any:
+def _select_matching(model: ModelInfo[Any], criteria: Sequence[Any], column: Any) -> Any:
     return sa.select(column).select_from(model.model).where(*Expressions(criteria).for_session(model.entities))
 
 
@@ -121,18 +126,31 @@ def _loader(relationship: orm.RelationshipProperty[Any]) -> Any:
 
 
 @cache
-def _defaults(model: Model[Any], *requested: orm.RelationshipProperty[Any]) -> list[Any]:
+def _defaults(model: ModelInfo[Any], *requested: orm.RelationshipProperty[Any]) -> list[Any]:
     """Return loader options that load deferred columns and disable eager loading of unrequested relationships."""
     mapper = model.mapper
-    eager = [each for each in mapper.relationships if each.lazy in _EAGER and each not in requested]
-    has_deferred = any(each.deferred for related in mapper.self_and_descendants for each in related.column_attrs)
-    return [*(orm.lazyload(each.class_attribute) for each in eager), *([orm.undefer("*")] if has_deferred else [])]
+    eager = [
+        relationship
+        for relationship in mapper.relationships
+        if relationship.lazy in _EAGER and relationship not in requested
+    ]
+    has_deferred = any(
+        attribute.deferred for related in mapper.self_and_descendants for attribute in related.column_attrs
+    )
+    return [
+        *(orm.lazyload(relationship.class_attribute) for relationship in eager),
+        *([orm.undefer("*")] if has_deferred else []),
+    ]
 
 
-def _subclass_columns(model: Model[Any]) -> list[Any]:
+def _subclass_columns(model: ModelInfo[Any]) -> list[Any]:
     """Return the loader option that eagerly loads subclass columns, because a detached object cannot lazy-load them."""
     mapper = model.mapper
     if mapper.polymorphic_on is None:
         return []
-    subclasses = [each.class_ for each in mapper.self_and_descendants if each is not mapper and not each.concrete]
+    subclasses = [
+        descendant.class_
+        for descendant in mapper.self_and_descendants
+        if descendant is not mapper and not descendant.concrete
+    ]
     return [orm.selectin_polymorphic(model.model, subclasses)] if subclasses else []

@@ -14,7 +14,7 @@ from mesh_storage.orm.column_codecs import NUMBER, is_sql, stored_type
 from mesh_storage.orm.column_defaults import Names
 from mesh_storage.orm.fallback import reading
 from mesh_storage.orm.fallback.relationship_changes import RelationshipChange
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
 
 _MAX_CONDITIONS = 500
@@ -22,13 +22,13 @@ _MAX_CONDITIONS = 500
 
 
 def find_stored(
-    session: Session, names: Names, keys: Sequence[tuple[Model[Any], Sequence[Any]]], *, lock: bool
+    session: Session, names: Names, keys: Sequence[tuple[ModelInfo[Any], Sequence[Any]]], *, lock: bool
 ) -> list[Any]:
     """Return the detached stored object, or None, for each model and its values of the unique attributes `names`.
 
     The server pairs rows with keys, because it may consider values equal that differ in Python.
     """
-    groups = defaultdict[tuple[Model[Any], tuple[bool, ...]], dict[int, Sequence[Any]]](dict)
+    groups = defaultdict[tuple[ModelInfo[Any], tuple[bool, ...]], dict[int, Sequence[Any]]](dict)
     for number, (model, key) in enumerate(keys):
         groups[model, tuple(value is None for value in key)][number] = key
     found: list[Any] = [None] * len(keys)
@@ -49,7 +49,7 @@ def find_stored(
     return found
 
 
-def _select_matching(model: Model[Any], names: Names, keys: list[Sequence[Any]]) -> Iterator[tuple[int, Any]]:
+def _select_matching(model: ModelInfo[Any], names: Names, keys: list[Sequence[Any]]) -> Iterator[tuple[int, Any]]:
     """Yield offsets into `keys`, each with a query for objects and the positions of their keys, counted from 1."""
     columns = {
         name: values for name, values in zip(names, zip(*keys, strict=True), strict=True) if values[0] is not None
@@ -67,13 +67,13 @@ def _select_matching(model: Model[Any], names: Names, keys: list[Sequence[Any]])
         yield start, model.entities.add_columns(positions).where(sa.or_(*conditions))
 
 
-def _fits_array(model: Model[Any], name: str, values: Sequence[Any]) -> bool:
+def _fits_array(model: ModelInfo[Any], name: str, values: Sequence[Any]) -> bool:
     # An enum array takes its type from a reference to the table, to which `schema_translate_map` does not apply.
     is_enum = isinstance(stored_type(model.columns[name].type), sa.Enum)
     return name in model.checked_columns and not is_enum and not any(is_sql(value.__class__) for value in values)
 
 
-def _join_arrays(model: Model[Any], names: Names, columns: dict[str, Any]) -> Any:
+def _join_arrays(model: ModelInfo[Any], names: Names, columns: dict[str, Any]) -> Any:
     labels = {name: internal("key", number) for number, name in enumerate(columns)}
     codecs = model.values
     arrays = [codecs[name].array(labels[name], [*map(codecs[name].send, columns[name])]) for name in columns]

@@ -22,14 +22,14 @@ from mesh_storage.orm.column_codecs import is_sql, stored_type
 from mesh_storage.orm.column_defaults import Names
 from mesh_storage.orm.fallback.caller_objects import LentObjects
 from mesh_storage.orm.fallback.stored_rows import find_stored, skip_stored_links
-from mesh_storage.orm.model_info import Model, model_of
-from mesh_storage.orm.write_values import Objects, objects_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
+from mesh_storage.orm.write_values import WritePreparer, preparer_of
 from mesh_storage.postgres.statement import Parameters, Statement
 from mesh_storage.postgres.types import jsonb
 
 _PUT_ROUNDS = 10
 _SAVEPOINT, _ROLLBACK_TO, _RELEASE = (
-    Statement(f"{each} mesh_storage_put") for each in ("SAVEPOINT", "ROLLBACK TO", "RELEASE")
+    Statement(f"{command} mesh_storage_put") for command in ("SAVEPOINT", "ROLLBACK TO", "RELEASE")
 )
 _UNIQUE_VIOLATION = "23505"
 
@@ -63,25 +63,25 @@ class Writer:
         Raises:
             StaleDataError: The row has a different version or does not exist.
         """
-        model, objects = _described(entity)
+        model, preparer = _describe(entity)
         state = sa.inspect(entity)
-        version = objects.columns.version
-        values = objects.changed_values(entity)
+        version = preparer.columns.version
+        values = preparer.changed_values(entity)
         model.key(key)
-        self._check(entity, values, objects.columns.ours)
+        self._check(entity, values, preparer.columns.ours)
         if state.identity == tuple(key) and (expected is not None or version not in state.dict):
             self._mark_changes(entity, values, expected)
             is_modified = state.modified and self.reader.is_modified(entity, include_collections=False)
             # The object is unchanged, so no UPDATE will run that could detect a version conflict. Check the stored row
             # explicitly instead.
-            if not is_modified and not objects.columns.ours:
-                self._stored(model, key, expected, lock=False)
+            if not is_modified and not preparer.columns.ours:
+                self._load_stored(model, key, expected, lock=False)
         else:
-            stored = self._stored(model, key, expected, lock=True)
+            stored = self._load_stored(model, key, expected, lock=True)
             self._adopt(entity, stored, values)
             skip_stored_links(self.reader, [entity])
             is_modified = bool(values)
-        if objects.columns.ours and (not is_modified or not self.reader.is_modified(entity)):
+        if preparer.columns.ours and (not is_modified or not self.reader.is_modified(entity)):
             # Force an UPDATE, because every update of a library model creates a new version.
             entity.updated = sa.func.now()
         self._flush(existing=[entity])
@@ -108,11 +108,11 @@ class Writer:
 
     def _lock_deferred_keys(self, entities: Sequence[Any], by: Names) -> bool:
         """If the unique constraint is deferred until commit, lock the objects' keys and return True."""
-        model, objects = _described(entities[0])
-        if not objects.columns.is_deferred(by):
+        model, preparer = _describe(entities[0])
+        if not preparer.columns.is_deferred(by):
             return False
-        keys = [tuple(_canonical(model, name, instance_dict(each).get(name)) for name in by) for each in entities]
-        self.execute(*objects.sql.lock_keys(keys))
+        keys = [tuple(_canonical(model, name, instance_dict(entity).get(name)) for name in by) for entity in entities]
+        self.execute(*preparer.sql.lock_keys(keys))
         return True
 
     def _find_by_key(self, entities: Sequence[Any], by: Names, *, nulls_count: bool) -> list[tuple[Any, Any]]:
@@ -123,9 +123,9 @@ class Writer:
         keyless: list[tuple[Any, Any]] = []
         keyed: dict[str, Any] = {}
         for entity in entities:
-            model, objects = _described(entity)
-            key = objects.unique_key(instance_dict(entity), by)
-            self._check(entity, objects.replaced_values(instance_dict(entity)) | key)
+            model, preparer = _describe(entity)
+            key = preparer.unique_key(instance_dict(entity), by)
+            self._check(entity, preparer.replaced_values(instance_dict(entity)) | key)
             if not nulls_count and any(value is None for value in key.values()):
                 keyless.append((entity, None))
                 continue
@@ -134,13 +134,13 @@ class Writer:
             )
             normalized = repr([_canonical(model, name, value) for name, value in key.items()])
             if keyed.setdefault(normalized, entity) is not entity:
-                raise objects.duplicate_key(by)
+                raise preparer.duplicate_key(by)
         ordered = [keyed[key] for key in sorted(keyed)]
         keys = [(model_of(entity.__class__), [instance_dict(entity)[name] for name in by]) for entity in ordered]
         found = find_stored(self.reader, by, keys, lock=False)
         rows = [sa.inspect(stored).key for stored in found if stored is not None]
         if len(set(rows)) < len(rows):
-            raise _described(entities[0])[1].duplicate_key(by)
+            raise _describe(entities[0])[1].duplicate_key(by)
         return [*keyless, *zip(ordered, found, strict=True)]
 
     def _store(self, new: Sequence[Any], existing: Sequence[Any], *, may_retry: bool) -> bool:
@@ -173,11 +173,11 @@ class Writer:
         replaced: list[Any] = []
         deleted: list[Any] = []
         differing: list[tuple[Any, dict[str, Any]]] = []
-        keys: list[tuple[Model[Any], Sequence[Any]]] = []
+        keys: list[tuple[ModelInfo[Any], Sequence[Any]]] = []
         for entity, seen in sorted(found, key=lambda pair: repr(sa.inspect(pair[1]).identity)):
-            model, objects = _described(entity)
-            values = objects.replaced_values(instance_dict(entity))
-            if _differing(model, values, seen):
+            model, preparer = _describe(entity)
+            values = preparer.replaced_values(instance_dict(entity))
+            if _find_differences(model, values, seen):
                 differing.append((entity, values))
                 keys.append((model, sa.inspect(seen).identity))
             else:
@@ -188,23 +188,23 @@ class Writer:
         locked = find_stored(self.reader, keys[0][0].keys, keys, lock=True) if keys else []
         for (entity, values), stored in zip(differing, locked, strict=True):
             if stored is not None:
-                self._adopt(entity, stored, _differing(model_of(entity.__class__), values, stored))
+                self._adopt(entity, stored, _find_differences(model_of(entity.__class__), values, stored))
             (deleted if stored is None else replaced).append(entity)
         skip_stored_links(self.reader, replaced)
         return replaced, deleted
 
     def _prepis_new(self, entity: Any) -> None:
-        model, objects = _described(entity)
+        model, preparer = _describe(entity)
         state = sa.inspect(entity)
-        columns = objects.columns
+        columns = preparer.columns
         if state.persistent:
             raise AlreadyExistsError(f"this {model.name} is already stored and in uow.session; use update or put")
         if state.has_identity:  # A Session would not insert an object that already has an identity.
             make_transient(entity)
-        held = state.dict
-        for name in columns.fixed & held.keys():
-            del held[name]
-        values = {name: value for name, value in held.items() if name in columns.writable and value is not None}
+        attributes = state.dict
+        for name in columns.fixed & attributes.keys():
+            del attributes[name]
+        values = {name: value for name, value in attributes.items() if name in columns.writable and value is not None}
         if columns.required and not (model.mapper.dispatch.before_insert or self.session.dispatch.before_flush):
             # No listener is registered that could supply a missing required value during the flush. Treat each missing
             # value as None, so that validation reports it now.
@@ -213,8 +213,8 @@ class Writer:
 
     def _check(self, entity: Any, values: dict[str, Any], required: Collection[str] = ()) -> None:
         """Validate values as the fast path does, and convert any value that psycopg would send differently."""
-        model, objects = _described(entity)
-        sent = objects.sent(
+        model, preparer = _describe(entity)
+        sent = preparer.encode(
             {
                 name: value
                 for name, value in values.items()
@@ -228,31 +228,31 @@ class Writer:
             value = values[name]
             if isinstance(value, (Enum, StandIn)) and model.values[name].is_sent_unchanged:
                 values[name] = instance_dict(entity)[name] = checked
-            elif isinstance(value, float) and name in objects.columns.ours:
+            elif isinstance(value, float) and name in preparer.columns.ours:
                 values[name] = instance_dict(entity)[name] = Decimal(value)
 
     def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
         """Adjust a stored object's pending changes so that they match `values` exactly."""
-        model, objects = _described(entity)
+        model, preparer = _describe(entity)
         state = sa.inspect(entity)
-        version = objects.columns.version
-        held = state.dict
+        version = preparer.columns.version
+        attributes = state.dict
         for name in (state.committed_state.keys() & model.columns.keys()) - values.keys():
             original = state.committed_state.pop(name)
-            if name in objects.columns.overwritten | objects.columns.kept and name != version:
-                held.pop(name, None)
+            if name in preparer.columns.overwritten | preparer.columns.kept and name != version:
+                attributes.pop(name, None)
                 state.expired_attributes.add(name)
             # Keep the attribute marked as assigned, even if its value is unchanged. A Session calls the update
             # listeners in that case too.
-            elif name in objects.columns.writable:
+            elif name in preparer.columns.writable:
                 state.committed_state[name] = original
         for name, value in values.items():
             if (
-                name in model.documents or held.get(name, ...) is not value
+                name in model.documents or attributes.get(name, ...) is not value
             ):  # The value was changed in place, or None was replaced by a default.
-                held[name] = value
+                attributes[name] = value
                 flag_modified(entity, name)
-        if version in objects.columns.fixed and expected is not None:
+        if version in preparer.columns.fixed and expected is not None:
             set_committed_value(entity, version, expected)
 
     def _adopt(self, entity: Any, stored: Any, values: Mapping[str, Any]) -> None:
@@ -260,7 +260,7 @@ class Writer:
 
         Event listeners then receive the caller's own object during the flush.
         """
-        model, objects = _described(entity)
+        model, preparer = _describe(entity)
         state = sa.inspect(entity)
         row = instance_dict(stored)
         if type(stored) is not type(entity) and model.mapper.polymorphic_on is not None:
@@ -269,24 +269,24 @@ class Writer:
             )
         if state.key != sa.inspect(stored).key:
             make_transient(entity)
-        held = state.dict
-        from_row = objects.columns.overwritten | objects.columns.kept
+        attributes = state.dict
+        from_row = preparer.columns.overwritten | preparer.columns.kept
         for name in model.columns:
             if name in values:
-                held[name] = values[name]
+                attributes[name] = values[name]
                 flag_modified(entity, name)
                 if not is_sql(values[name].__class__) and not _is_equal(model, name, values[name], row.get(name)):
                     state.committed_state[name] = row.get(name)  # Record the old value for the attribute history.
-            elif name in from_row or held.get(name) is None:
+            elif name in from_row or attributes.get(name) is None:
                 _set_loaded(entity, name, row.get(name))
             else:
-                set_committed_value(entity, name, held[name])
+                set_committed_value(entity, name, attributes[name])
         state.key = sa.inspect(stored).key
         state.modified = bool(state.committed_state)
 
-    def _stored(self, model: Model[Any], key: Sequence[Any], expected: object, *, lock: bool) -> Any:
+    def _load_stored(self, model: ModelInfo[Any], key: Sequence[Any], expected: object, *, lock: bool) -> Any:
         (stored,) = find_stored(self.reader, model.keys, [(model, key)], lock=lock)
-        version = objects_of(model).columns.version
+        version = preparer_of(model).columns.version
         if stored is None or (version is not None and expected is not None and getattr(stored, version) != expected):
             raise StaleDataError
         return stored
@@ -312,15 +312,15 @@ class Writer:
             if (not is_new and missing) or not missing.isdisjoint(state.expired_attributes):
                 incomplete.append(entity)
         if incomplete:
-            reload_columns(self.session, (each for each in incomplete if each in self.session), _missing_columns)
+            reload_columns(self.session, (entity for entity in incomplete if entity in self.session), _missing_columns)
         for entity in entities:
             model_of(entity.__class__).hide_unlisted(entity)
 
 
-def _described(entity: Any) -> tuple[Model[Any], Objects[Any]]:
-    """Return the `Model` and `Objects` for an object's class, which may be a subclass of the repository's model."""
+def _describe(entity: Any) -> tuple[ModelInfo[Any], WritePreparer[Any]]:
+    """Return the `ModelInfo` and `WritePreparer` of an object, whose class may extend the repository's model."""
     model = model_of(entity.__class__)
-    return model, objects_of(model)
+    return model, preparer_of(model)
 
 
 def _missing_columns(state: InstanceState[Any]) -> set[str]:
@@ -329,12 +329,12 @@ def _missing_columns(state: InstanceState[Any]) -> set[str]:
 
 def _make_none_explicit(entity: Any) -> None:
     """Make `put` store None as NULL in application columns. A Session would otherwise apply the column default."""
-    model, objects = _described(entity)
-    held = instance_dict(entity)
-    for name in objects.explicit_nulls & held.keys():
+    model, preparer = _describe(entity)
+    attributes = instance_dict(entity)
+    for name in preparer.explicit_nulls & attributes.keys():
         column = model.columns[name]
-        if held[name] is None and (column.default is not None or column.server_default is not None):
-            held[name] = sa.literal(None, column.type)
+        if attributes[name] is None and (column.default is not None or column.server_default is not None):
+            attributes[name] = sa.literal(None, column.type)
 
 
 def _set_loaded(entity: Any, name: str, value: Any) -> None:
@@ -344,7 +344,7 @@ def _set_loaded(entity: Any, name: str, value: Any) -> None:
     set_committed_value(entity, name, value)
 
 
-def _differing(model: Model[Any], values: Mapping[str, Any], stored: Any) -> dict[str, Any]:
+def _find_differences(model: ModelInfo[Any], values: Mapping[str, Any], stored: Any) -> dict[str, Any]:
     """Return the values that differ from the stored object's values."""
 
     def differs(name: str, value: Any, current: Any) -> bool:
@@ -357,11 +357,11 @@ def _differing(model: Model[Any], values: Mapping[str, Any], stored: Any) -> dic
     return {name: value for name, value in values.items() if differs(name, value, instance_dict(stored).get(name))}
 
 
-def _is_equal(model: Model[Any], name: str, one: Any, other: Any) -> bool:
+def _is_equal(model: ModelInfo[Any], name: str, one: Any, other: Any) -> bool:
     return model.columns[name].type.compare_values(one, other) is True
 
 
-def _canonical(model: Model[Any], name: str, value: Any) -> Any:
+def _canonical(model: ModelInfo[Any], name: str, value: Any) -> Any:
     """Normalize a value, so that an IP address or UUID given as a string equals the object read from the database."""
     values = model.values[name]
     if value is None or name not in model.checked_columns or isinstance(stored_type(model.columns[name].type), sa.JSON):

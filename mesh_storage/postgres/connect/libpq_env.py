@@ -117,7 +117,7 @@ def _filter_environment(variables: tuple[bytes, ...]) -> tuple[int, ...]:
     entries = ctypes.cast(_environ, ctypes.POINTER(ctypes.c_void_p))
     while (address := entries[len(addresses)]) is not None:
         addresses.append(address)
-    kept = tuple(each for each in addresses if not ctypes.string_at(each).startswith(variables))
+    kept = tuple(address for address in addresses if not ctypes.string_at(address).startswith(variables))
     if kept not in _filtered_environments:
         _filtered_environments[kept] = (ctypes.c_void_p * (len(kept) + 1))(*kept)
     return kept

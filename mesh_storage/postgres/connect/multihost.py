@@ -152,21 +152,21 @@ class _Race:
         """
         try:
             while self._waiting or self._asked:
-                if not is_wanted() and all(each.is_silent for each in self._asked):
+                if not is_wanted() and all(probe.is_silent for probe in self._asked):
                     break
                 if self._waiting and clock.now() >= self._turn:
                     self._try_next()
-                for each in self._ready():
-                    if each.proceed():
-                        return self._take(each)
-                    if each.failed:
-                        self._drop(each)
+                for probe in self._ready():
+                    if probe.proceed():
+                        return self._take(probe)
+                    if probe.failed:
+                        self._drop(probe)
             raise psycopg.OperationalError("\n".join(dict.fromkeys(self._failures)))
         finally:
-            for each in self._asked:
-                each.pgconn.finish()
-                if each.is_silent:
-                    _silent[each.key] = clock.now()
+            for probe in self._asked:
+                probe.pgconn.finish()
+                if probe.is_silent:
+                    _silent[probe.key] = clock.now()
 
     def _try_next(self) -> None:
         """Try the next address or resolve the next host name, and schedule the following connection attempt."""
@@ -193,7 +193,7 @@ class _Race:
         except (OSError, UnicodeError) as error:
             self._failures.append(f"could not resolve host name {place['host']!r}: {error}")
         else:
-            targets = _balanced([{**place, "hostaddr": address} for address in addresses])
+            targets = _balance_hosts([{**place, "hostaddr": address} for address in addresses])
             self._waiting = _in_order([*targets, *self._waiting])
 
     def _ready(self) -> list[_Attempt]:
@@ -205,9 +205,9 @@ class _Race:
             return []
         seconds = min(_CHECK_INTERVAL_S, max(0.0, self._turn - clock.now())) if self._waiting else _CHECK_INTERVAL_S
         poll = select.poll()  # Create a new poll object, because libpq may have switched sockets.
-        asked = {each.pgconn.socket: each for each in self._asked}
-        for number, each in asked.items():
-            poll.register(number, each.waits_for)
+        asked = {probe.pgconn.socket: probe for probe in self._asked}
+        for number, probe in asked.items():
+            poll.register(number, probe.waits_for)
         return [asked[number] for number, _ in poll.poll(math.ceil(seconds * 1000))]
 
     def _take(self, asked: _Attempt) -> PGconn:
@@ -226,14 +226,14 @@ class _Race:
 
 def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the connection parameters for each host, in the order in which libpq would try the hosts."""
-    host_parameters = _completed(parameters, hidden)
+    host_parameters = _complete_parameters(parameters, hidden)
     values = [host_parameters.get(name, "").split(",") for name in _PER_HOST]
     number = max(map(len, values))
-    if any(len(each) not in (1, number) for each in values):
+    if any(len(entries) not in (1, number) for entries in values):
         # The numbers of hosts, addresses and ports do not match, so let libpq report the error.
         return [dict(parameters)]
-    hosts = zip(*(each * number if len(each) == 1 else each for each in values), strict=True)
-    targets = _balanced(
+    hosts = zip(*(entries * number if len(entries) == 1 else entries for entries in values), strict=True)
+    targets = _balance_hosts(
         [{**parameters, **host_parameters, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts]
     )
     if host_parameters.get("target_session_attrs") == "prefer-standby":
@@ -241,14 +241,14 @@ def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dic
     return targets
 
 
-def _balanced(places: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _balance_hosts(places: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the hosts in their original order, or shuffled if `load_balance_hosts` is `random`."""
     if places and places[0].get("load_balance_hosts") == "random":
         random.shuffle(places)
     return places
 
 
-def _completed(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[str, str]:
+def _complete_parameters(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[str, str]:
     """Return the host selection parameters, including values from environment variables and the service file.
 
     libpq exposes these values only on a connection object. This function therefore starts a connection with an invalid

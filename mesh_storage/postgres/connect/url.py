@@ -121,7 +121,7 @@ def _advice(rest: str) -> str:
     """Return a hint about the likely mistake in a URL, without quoting anything that may be part of a password."""
     known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
     query = rest.partition("?")[2]
-    names = [each.partition("=")[0] for each in query.split("&") if each]
+    names = [parameter.partition("=")[0] for parameter in query.split("&") if parameter]
     unknown = [name for name in names if name not in known and (name, "ssl=true" in query) != ("ssl", True)]
     for name in unknown:
         if name in Settings.model_fields:
@@ -167,18 +167,22 @@ def check(arguments: Mapping[str, Any], of: str = "url") -> None:
     """
     for name, value in arguments.items():
         if "\0" in str(value) or any("\ud800" <= character <= "\udfff" for character in str(value)):
-            raise ConfigurationError(f"invalid setting '{_setting(name, of)}': it contains NUL or is not valid text")
+            raise ConfigurationError(
+                f"invalid setting '{_get_setting_name(name, of)}': it contains NUL or is not valid text"
+            )
     # A host that starts with "@" is an abstract Unix-domain socket.
     hosts = str(arguments.get("host", "")).split(",")
     if any(_NO_HOST.search(host) for host in hosts if not host.startswith("/")):
-        raise ConfigurationError(f"invalid setting '{_setting('host', of)}': it contains a space or quotation marks")
+        raise ConfigurationError(
+            f"invalid setting '{_get_setting_name('host', of)}': it contains a space or quotation marks"
+        )
     for name, wrong in {
         "host": any("@" in host[1:] or "://" in host for host in hosts),
         "dbname": "://" in str(arguments.get("dbname", "")),
     }.items():
         if wrong:
             raise ConfigurationError(
-                f"invalid setting '{_setting(name, of)}': it contains part of a URL; percent-encode the password"
+                f"invalid setting '{_get_setting_name(name, of)}': it contains part of a URL; percent-encode the password"
             )
     if re.search(r"(^|[\s+])(-c|--)\+", str(arguments.get("options", ""))):
         raise ConfigurationError(
@@ -186,10 +190,10 @@ def check(arguments: Mapping[str, Any], of: str = "url") -> None:
         )
     if str(arguments.get("client_encoding", "UTF8")).upper().replace("-", "") not in ("UTF8", "UNICODE", "AUTO"):
         raise ConfigurationError(f"invalid setting '{of}': client_encoding is always UTF8; omit it")
-    _check_ports(arguments, _setting("port", of))
+    _check_ports(arguments, _get_setting_name("port", of))
     if arguments.get("sslmode", "prefer") not in SSL_MODES:
         raise ConfigurationError(
-            f"invalid setting '{_setting('sslmode', of)}': it must be one of {', '.join(SSL_MODES)}"
+            f"invalid setting '{_get_setting_name('sslmode', of)}': it must be one of {', '.join(SSL_MODES)}"
         )
 
 
@@ -204,7 +208,7 @@ def _check_ports(arguments: Mapping[str, Any], setting: str) -> None:
         raise ConfigurationError(f"invalid setting '{setting}': specify one port, or as many as there are hosts")
 
 
-def _setting(name: str, of: str) -> str:
+def _get_setting_name(name: str, of: str) -> str:
     """Return the setting name that an error about a libpq parameter should mention.
 
     If the value came from a setting other than `url`, such as `replica_url`, the name of that setting is returned.

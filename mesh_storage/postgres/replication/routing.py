@@ -53,16 +53,16 @@ class PrimaryPositions:
         Some older samples are discarded, so that old samples are spaced further apart than recent samples.
         """
         kept = [state]
-        for each in self._kept:
-            if kept[-1].at - each.at >= (state.at - each.at) / 8:
-                kept.append(each)
+        for sample in self._kept:
+            if kept[-1].at - sample.at >= (state.at - sample.at) / 8:
+                kept.append(sample)
         self._kept = tuple(kept[:_MAX_POSITIONS])
 
     def age(self, replica: ServerState) -> float:
         """Return an upper bound, in seconds, on the current age of a replica's data."""
-        for each in self._kept:
-            if replica.has(each.position):
-                return now() - each.at
+        for sample in self._kept:
+            if replica.has(sample.position):
+                return now() - sample.at
         return math.inf
 
 

@@ -13,7 +13,7 @@ from mesh_storage.errors import (
     MeshStorageError,
     StorageTimeoutError,
     UnavailableError,
-    prepared_in_vain,
+    is_stale_prepared_statement,
     translate,
     waited_for,
 )
@@ -74,7 +74,7 @@ def classify_error(
         tables = statement.tables if isinstance(statement, Statement) else ()
         message = f"the unit of work exceeded its timeout{waited_for(error, tables)}"
         translated = StorageTimeoutError(message, sqlstate=translated.sqlstate)
-    if prepared_in_vain(translated):
+    if is_stale_prepared_statement(translated):
         return translated, True
     if connected:
         return translated, False

@@ -79,7 +79,7 @@ class TransactionOptions(NamedTuple):
         return self.isolation in ("repeatable read", "serializable")
 
 
-USUAL = {False: TransactionOptions(), True: TransactionOptions(read_only=True)}
+DEFAULT_OPTIONS = {False: TransactionOptions(), True: TransactionOptions(read_only=True)}
 """The default options that most units of work use, keyed by `read_only`."""
 BEGIN: dict[tuple[Isolation | None, bool], tuple[bytes, ...]] = {
     (level, read_only): (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{' READ ONLY' * read_only}".encode(),)

@@ -38,7 +38,7 @@ class SlowLog:
         number = self._count((location, *names))
         if not number:
             return
-        summary = names if calls is None else [*_counted(calls), *(name for name in used if name == "session")]
+        summary = names if calls is None else [*_format_counts(calls), *(name for name in used if name == "session")]
         logger.warning(
             "slow unit of work: %.3f s, opened at %s, used %s",
             seconds,
@@ -65,7 +65,7 @@ class SlowLog:
         return self._unreported.pop(place, 1) if is_due else 0
 
 
-def _counted(calls: Mapping[str, int]) -> list[str]:
+def _format_counts(calls: Mapping[str, int]) -> list[str]:
     return [name if number == 1 else f"{name} ({number} times)" for name, number in calls.items()]
 
 

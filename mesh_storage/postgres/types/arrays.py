@@ -44,15 +44,15 @@ class ArrayDumper(ListBinaryDumper):
             head = _head(1, 0, dumper.oid, len(obj), 1)
             with suppress(TypeError, struct.error):  # Fall back to psycopg if the list contains None or is nested.
                 if type(dumper) is _BYTES:
-                    return _joined(head, obj)
+                    return _join_elements(head, obj)
                 if type(dumper) is _TEXT and self._tx.encoding == "utf-8":
-                    return _joined(head, list(map(str.encode, obj)))
+                    return _join_elements(head, list(map(str.encode, obj)))
                 if dumper.oid in _INTEGERS:
                     return head + b"".join(map(_INTEGERS[dumper.oid], obj))
         return super().dump(obj)
 
 
-def _joined(head: bytes, elements: list[bytes]) -> bytes:
+def _join_elements(head: bytes, elements: list[bytes]) -> bytes:
     """Return the array header followed by the length-prefixed elements."""
     # Use `bytes.__len__` instead of `len`, so that a memoryview raises an error. The length of a memoryview counts
     # items, which may be larger than one byte.

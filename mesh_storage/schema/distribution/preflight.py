@@ -30,7 +30,7 @@ _REFUSED = """
         'SELECT ' || length(set_config('role', name, true) || set_config('citus.node_connection_timeout', '5s', true))
     ) WHERE NOT success GROUP BY 1 ORDER BY 1
 """
-# Maps each error message template to a query. The query's result rows are formatted into the template. `_listed` fills
+# Maps each error message template to a query. The query's result rows are formatted into the template. `_list_obstacles` fills
 # in the placeholders of the queries.
 _ROLE_CHECKS = {
     "{0} owns {1}: run distribute as {0}": """
@@ -111,9 +111,9 @@ _TO_OTHERS = """
 def obstacles_of(catalog: Catalog) -> Iterable[str]:
     """Yield a message for each unmet prerequisite, including how to fix it."""
     yield from _server_problems(catalog)
-    role_problems = tuple(_listed(catalog, _ROLE_CHECKS))
+    role_problems = tuple(_list_obstacles(catalog, _ROLE_CHECKS))
     yield from role_problems
-    yield from _listed(catalog, _USER_OBJECT_CHECKS)
+    yield from _list_obstacles(catalog, _USER_OBJECT_CHECKS)
     # The check for deliveries to other receivers must be able to read all rows. It is skipped if the role checks found
     # a problem.
     if DELIVERIES in catalog.left and MESSAGES in catalog.left and not role_problems:
@@ -148,7 +148,7 @@ def _server_problems(catalog: Catalog) -> Iterable[str]:
         if (level := parameters["wal_level"]) != "logical":
             yield f"wal_level must be logical on the coordinator, not {level}"
         plugins = parameters.get("output_plugin_libraries")
-        if plugins is not None and "citus" not in [each.strip(" '\"") for each in plugins.split(",")]:
+        if plugins is not None and "citus" not in [plugin.strip(" '\"") for plugin in plugins.split(",")]:
             yield f"output_plugin_libraries must contain citus on the coordinator, but is {plugins!r}"
     if not catalog.is_sequential and not catalog.may_set:
         yield f"the database owner, {catalog.owner}, must run: {catalog.make_sequential}"
@@ -170,7 +170,7 @@ def _login_problems(catalog: Catalog) -> Iterable[str]:
         )
 
 
-def _listed(catalog: Catalog, obstacles: Mapping[str, str]) -> Iterable[str]:
+def _list_obstacles(catalog: Catalog, obstacles: Mapping[str, str]) -> Iterable[str]:
     names = {
         "all": numbers(catalog.oids.values()),
         "spread": numbers(catalog.oids[table] for table in COLUMNS),

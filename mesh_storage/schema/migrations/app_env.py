@@ -137,12 +137,12 @@ class _Environment:
 
     def __init__(self, context: ModuleType, metadata: Any, options: dict[str, Any]) -> None:
         listed: list[Any] = [*metadata] if isinstance(metadata, (list, tuple)) else [metadata]
-        if not listed or not all(isinstance(each, sqlalchemy.MetaData) for each in listed):
+        if not listed or not all(isinstance(item, sqlalchemy.MetaData) for item in listed):
             raise InvalidInputError(
                 "metadata must be the MetaData of the application models, such as Base.metadata", field="metadata"
             )
         _check_options(options)
-        self._tables = [table for each in listed for table in each.tables.values()]
+        self._tables = [table for item in listed for table in item.tables.values()]
         self._check_table_names()
         self._context = context
         self._include_name = options.pop("include_name", None)

@@ -279,7 +279,9 @@ def _shape(
             yield f"table {table}: column {name} is NOT NULL without a default, so no row could be inserted"
     query = "SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = to_regclass(%s)"
     existing = column(connection, query, table)
-    yield from (f"table {table}: constraint {each} is missing" for each in constraints if each not in existing)
+    yield from (
+        f"table {table}: constraint {constraint} is missing" for constraint in constraints if constraint not in existing
+    )
 
 
 def _rules(

@@ -304,8 +304,8 @@ def _await_old_transactions() -> None:
     young: set[Any] | None = None
     while True:
         transactions = op.get_bind().exec_driver_sql(_OTHER_TRANSACTIONS.format(seconds=OLD_TRANSACTION_S)).fetchall()
-        old = next((each for each in transactions if each.is_old), None)
-        unknown = {each for each in transactions if not each.is_old}
+        old = next((transaction for transaction in transactions if transaction.is_old), None)
+        unknown = {transaction for transaction in transactions if not transaction.is_old}
         young = unknown if young is None else young & unknown
         if old is None and time.monotonic() > deadline:
             old = min(young, default=None)

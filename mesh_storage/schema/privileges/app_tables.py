@@ -13,7 +13,7 @@ from mesh_storage.schema.sql_helpers import Connection, column, rows
 
 
 @dataclass(frozen=True, slots=True)
-class AppTables:
+class AppRelations:
     """The application's relations. Each field maps schema-qualified names (quoted where needed) to OIDs."""
 
     tables: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -27,7 +27,7 @@ class AppTables:
     """The application's Alembic version table, if it exists and there is at least one application table."""
 
     @classmethod
-    def find(cls, connection: Connection, names: Iterable[str]) -> AppTables:
+    def find(cls, connection: Connection, names: Iterable[str]) -> AppRelations:
         """Look up the named relations. Skip those that are missing or that the current role cannot grant access to."""
         relations = named(connection, names)
         sequences = {name: oid for _, name, oid, kind in relations if kind == "S"}
@@ -39,12 +39,12 @@ class AppTables:
         versions = {name: oid for _, name, oid, _ in named(connection, [FORMER_VERSION_TABLE])}
         return cls(tables, partitions, sequences | dict(used_sequences), versions)
 
-    def since(self, before: AppTables) -> AppTables:
+    def since(self, before: AppRelations) -> AppRelations:
         """Return the relations that are not in `before`.
 
         The Alembic version table is included only if `before` has no application tables.
         """
-        return AppTables(
+        return AppRelations(
             dict(self.tables.items() - before.tables.items()),
             dict(self.partitions.items() - before.partitions.items()),
             dict(self.sequences.items() - before.sequences.items()),
@@ -63,10 +63,10 @@ class AppTables:
 
 def names_in(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
     """Yield the names of the non-library tables in the metadata, and of the sequences that their columns declare."""
-    for name, table in (item for each in metadata for item in each.tables.items()):
+    for name, table in (item for collection in metadata for item in collection.tables.items()):
         if name not in TABLES:
             yield name
-            for default in (each.default for each in table.columns):
+            for default in (column.default for column in table.columns):
                 if isinstance(default, sqlalchemy.Sequence):
                     yield ".".join(filter(None, (default.schema, default.name)))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.app_tables import AppTables, schemas
+from mesh_storage.schema.privileges.app_tables import AppRelations, schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
 
@@ -58,7 +58,9 @@ def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
             return
         for role, needed in _roles(connection):
             for table, privileges in needed.items():
-                if wanted := [each for each in privileges if {table, _column_of(table, each)} & (known - before)]:
+                if wanted := [
+                    privilege for privilege in privileges if {table, _column_of(table, privilege)} & (known - before)
+                ]:
                     execute(connection, f"GRANT {', '.join(wanted)} ON {table} TO {quoted(role)}")
 
     return keep
@@ -74,8 +76,8 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
     service uses the new tables. In that case, no service role is granted any privileges.
     """
 
-    def look() -> tuple[AppTables, dict[str, bool]]:
-        existing = AppTables.find(connection, names)
+    def look() -> tuple[AppRelations, dict[str, bool]]:
+        existing = AppRelations.find(connection, names)
         roles: dict[str, bool] = dict(rows(connection, _ROLES_ON, [*(existing.tables or GO_TABLES)]))
         if not existing.tables and sum(roles.values()) > 1:
             roles = {role: writes for role, writes in roles.items() if not writes}
@@ -88,7 +90,7 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
         nonlocal before, roles, known
         now = {*rows(connection, _APP_TABLES)}
         created = [name for name, _ in now - known]  # Include new tables whether or not they have a model.
-        new = AppTables.find(connection, [*names, *created]).since(before)
+        new = AppRelations.find(connection, [*names, *created]).since(before)
         for role, writes in roles.items():
             needed = new.needed(writes=writes)
             usage = [f"USAGE ON SCHEMA {name}" for name in schemas(connection, needed, closed_to=role)]
@@ -102,7 +104,9 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
 def granted_by_upgrade(connection: Connection) -> Iterator[str]:
     """Yield the privileges that an upgrade grants automatically, in the form `SELECT ON nodes TO mesh_reader`."""
     for role, needed in _roles(connection):
-        yield from (f"{each} ON {table} TO {role}" for table, privileges in needed.items() for each in privileges)
+        yield from (
+            f"{privilege} ON {table} TO {role}" for table, privileges in needed.items() for privilege in privileges
+        )
 
 
 def _roles(connection: Connection) -> list[tuple[str, Grants]]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.app_tables import AppTables, named, schemas
+from mesh_storage.schema.privileges.app_tables import AppRelations, named, schemas
 from mesh_storage.schema.privileges.required import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
 from mesh_storage.schema.sql_helpers import Connection, column, quoted, rows, value
 
@@ -21,7 +21,7 @@ class Relations:
 
     ours: Mapping[str, str]
     """Maps the unqualified name of each library table and sequence to its qualified name."""
-    app_owned: AppTables
+    app_owned: AppRelations
 
     @classmethod
     def find(cls, connection: Connection, namespace: str, models: Iterable[str], required: list[str]) -> Relations:
@@ -38,7 +38,7 @@ class Relations:
             raise ConfigurationError(
                 f"there is no table {not_found} among the application tables that this role can grant privileges on"
             )
-        return cls(library_relations, AppTables.find(connection, [*models, *required]))
+        return cls(library_relations, AppRelations.find(connection, [*models, *required]))
 
 
 class Role:
@@ -87,7 +87,9 @@ class Role:
             elif grantable:
                 optional.append((table, privilege))
         yield from (f"REVOKE {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(excess)))
-        yield from (f"REVOKE GRANT OPTION FOR {each} FROM {grantee} CASCADE" for each in clauses(by_table(optional)))
+        yield from (
+            f"REVOKE GRANT OPTION FOR {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(optional))
+        )
         yield from (f"GRANT {clause} TO {grantee}" for clause in clauses(needed))
 
     def left_by_default(self) -> Iterator[str]:

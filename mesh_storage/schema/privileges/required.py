@@ -56,7 +56,7 @@ READER: Grants = dict.fromkeys((*TABLES, *SEQUENCES), ("SELECT",))
 """The privileges needed for reads and backups, including `pg_dump`."""
 
 
-def together(*kinds: Grants) -> Grants:
+def merge_grants(*kinds: Grants) -> Grants:
     """Merge several sets of privileges, for a role that has more than one purpose."""
     needed: dict[str, tuple[str, ...]] = {}
     for kind in kinds:

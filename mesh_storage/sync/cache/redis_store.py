@@ -52,7 +52,7 @@ class Entries:
         try:
             entry = client.get(name)
         except Exception as error:  # noqa: BLE001 - redis-py also raises built-in errors, e.g. for bad settings
-            self._failed(client, error)
+            self._record_failure(client, error)
             return None
         try:
             return None if entry is None else (int(entry[:_DIGITS]), entry[_DIGITS:])
@@ -73,13 +73,13 @@ class Entries:
         try:
             client.eval(_REPLACE, 1, name, f"{number:0{_DIGITS}}", text, milliseconds)
         except Exception as error:  # noqa: BLE001 - redis-py also raises built-in errors
-            self._failed(client, error)
+            self._record_failure(client, error)
 
     def close(self) -> None:
         with suppress(Exception):  # Errors do not matter, because the client is being discarded.
             self._client.connection_pool.disconnect()
 
-    def _failed(self, client: Any, error: Exception) -> None:
+    def _record_failure(self, client: Any, error: Exception) -> None:
         node = moved_to(error)
         is_current = client is self._client
         # Follow a Redis Cluster redirect. After any other error, reconnect to the node in the URL, which knows where

@@ -192,7 +192,9 @@ class Batcher:
     def _may_bypass(self, call: Call) -> bool:
         with self._lock:
             if len(self._bypassing) >= self._max_bypassing:
-                self._bypassing.difference_update([each for each in [*self._bypassing] if each.is_done or each is call])
+                self._bypassing.difference_update(
+                    [other for other in [*self._bypassing] if other.is_done or other is call]
+                )
                 if len(self._bypassing) >= self._max_bypassing:
                     return False
             self._bypassing.add(call)

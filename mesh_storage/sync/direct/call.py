@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.orm.model_info import Model
+from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.postgres.statement import Row
 from mesh_storage.sync.concurrency import Signal
 from mesh_storage.sync.unit_of_work import UnitOfWork
@@ -37,7 +37,7 @@ class Target(NamedTuple):
 
     name: str
     """The name in telemetry, which is an attribute name such as `state`, or the table of a model."""
-    model: Model[Any] | None
+    model: ModelInfo[Any] | None
     """The model, if the repository comes from `repository(Model)`."""
     select: Callable[[UnitOfWork], Any]
     """Returns the repository of a unit of work."""

@@ -104,7 +104,7 @@ class CallExecutor:
                             return self._attempt_on_worker(context, work, options.timeout)
                         return _attempt(context, work)
                     if self.shared.pool.observer is not None:
-                        return self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
+                        return self._attempt_with_telemetry(batcher, call, options, retry)  # type: ignore[no-any-return]
                     return batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
                     retry = retry or Retry(None, _ATTEMPTS, None, options.timeout)
@@ -135,7 +135,9 @@ class CallExecutor:
             getattr(call.repository.kind, call.method), call.args, call.kwargs
         )
 
-    def _observed(self, batcher: Batcher, call: Call, options: TransactionOptions, retry: Retry | None) -> Any:
+    def _attempt_with_telemetry(
+        self, batcher: Batcher, call: Call, options: TransactionOptions, retry: Retry | None
+    ) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
         unit = self.shared.pool.observer.begin(retry)
@@ -163,7 +165,7 @@ class CallExecutor:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
         context = UnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
         if pool.observer is not None:
-            context.is_observed = False  # `_observed` has already started the call's spans.
+            context.is_observed = False  # `_attempt_with_telemetry` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
         if lock_timeout_ms is None and pool.is_distributed:
             return self._attempt_on_worker(context, call, options.timeout)

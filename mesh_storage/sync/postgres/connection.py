@@ -66,7 +66,7 @@ class ServerConnection(DeadlineConnection):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.born = now()
+        self.opened_at = now()
         self.begin = b""  # Units of work send BEGIN themselves.
         self.is_shared = False
         """Whether the connection is shared with SQLAlchemy, so that the caller may execute SQL on it at any time."""
@@ -92,7 +92,7 @@ class ServerConnection(DeadlineConnection):
         self._result: PGresult | None = None
         self._outdated: list[bytes] = []
         """The names of prepared statements that still have to be closed on the server."""
-        self._named = 0
+        self._prepared_count = 0
         """The number of named prepared statements on the server."""
         self._conventions: tuple[bytes | None, ...] = ()
         """The client encoding and time zone that were in effect when the prepared statements' type adapters were built.
@@ -117,7 +117,7 @@ class ServerConnection(DeadlineConnection):
         jsonb.register(self._cursor)
         arrays.register(self._cursor)
         self.add_notice_handler(self._note_notice)
-        self._follow_conventions()
+        self._sync_encoding_and_zone()
         recorded = self._initial_settings
         self._initial_settings = [(query, values) for query, values in recorded if _SETS.search(str(query))]
         # A function may also have changed the role, and losing that role would bypass row-level security.
@@ -140,14 +140,14 @@ class ServerConnection(DeadlineConnection):
         The check needs no round trip. The server sends nothing on an idle connection, so a readable socket means a
         fatal error or end of file.
         """
-        born = self.born
+        opened_at = self.opened_at
         return (
-            born > lost_at
+            opened_at > lost_at
             and self.pgconn.status != _BAD
             and not self._poll.poll(0)
-            and now() - born < _MAX_LIFETIME_S
+            and now() - opened_at < _MAX_LIFETIME_S
             # Before libpq 17, prepared statements can be freed only by replacing the connection.
-            and (CAN_CLOSE or self._named < MAX_PREPARED)
+            and (CAN_CLOSE or self._prepared_count < MAX_PREPARED)
         )
 
     def run(  # noqa: C901 - function calls would slow down this hot path
@@ -182,7 +182,7 @@ class ServerConnection(DeadlineConnection):
         # The encoding or time zone may have changed since the last statement. The caller or a listener may have set
         # them, or a connection pooler may have switched to a different server session.
         if self.is_shared or self._is_pooled or self.events.has_set_state or is_announced:
-            self._follow_conventions()
+            self._sync_encoding_and_zone()
         prepared = self._statements.get(statement)
         started = now()
         if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
@@ -310,7 +310,7 @@ class ServerConnection(DeadlineConnection):
         if self.closed or not self.events.forget_caller():
             self.discard()
         else:
-            self._follow_conventions()
+            self._sync_encoding_and_zone()
 
     def discard(self) -> None:
         """Close the connection permanently. An ORM session can still roll back its transaction on the client."""
@@ -338,7 +338,7 @@ class ServerConnection(DeadlineConnection):
         if statement in self._statements:
             self._outdated += self._statements.pop(statement).names.values()
 
-    def _follow_conventions(self) -> None:
+    def _sync_encoding_and_zone(self) -> None:
         conventions = self.pgconn.parameter_status(b"client_encoding"), self.pgconn.parameter_status(b"TimeZone")
         if conventions != self._conventions:
             self._conventions = conventions
@@ -376,7 +376,7 @@ class ServerConnection(DeadlineConnection):
                 elif is_last is None:  # After an interrupt, the server may or may not have prepared the statement.
                     self._outdated.append(name)
                 else:
-                    self._named -= 1
+                    self._prepared_count -= 1
             try:
                 pgconn.exit_pipeline_mode()
             except psycopg.Error:  # The connection was lost, or the call was interrupted twice.
@@ -387,14 +387,14 @@ class ServerConnection(DeadlineConnection):
         while CAN_CLOSE and self._outdated:
             # Closing a statement that no longer exists is not an error.
             self.pgconn.send_close_prepared(self._outdated.pop())
-            self._named -= 1
+            self._prepared_count -= 1
         self._outdated.clear()
 
     def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
         """Send the request to prepare a statement, and return its name (empty for an unnamed statement)."""
-        is_kept = prepared.is_reused and not self._is_pooled and self._named < MAX_PREPARED
+        is_kept = prepared.is_reused and not self._is_pooled and self._prepared_count < MAX_PREPARED
         name = b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers)) if is_kept else b""
-        self._named += is_kept
+        self._prepared_count += is_kept
         prepared.has_loaders = False  # The types of the result columns may have changed.
         self.pgconn.send_prepare(name, prepared.sql, types)
         return name

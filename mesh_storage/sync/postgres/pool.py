@@ -340,7 +340,7 @@ class Pool:
         try:
             if transaction.is_lost:
                 self._lost_at = now()
-            is_reusable = transaction.close() and connection in self._lent and connection.born > self._lost_at
+            is_reusable = transaction.close() and connection in self._lent and connection.opened_at > self._lost_at
         finally:
             try:
                 if not is_reusable:
@@ -363,7 +363,7 @@ class Pool:
 
 def _retire(_dbapi_connection: object, record: Any, _error: object) -> None:
     """Make the pool replace a connection after its current use."""
-    record.driver_connection.born = -math.inf
+    record.driver_connection.opened_at = -math.inf
 
 
 def _check_in_discarded(connection: ServerConnection) -> None:

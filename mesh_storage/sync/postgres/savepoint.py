@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.sync.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.sync.postgres.deadline_connection import LOST
 from mesh_storage.sync.postgres.session import session_of
@@ -28,7 +28,7 @@ def savepoint(transaction: Transaction) -> Generator[None, None, None]:
         transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % len(outer)
     transaction.perform(_create, transaction, name)
-    transaction.savepoints = (*outer, UndoLog(transaction.writes))
+    transaction.savepoints = (*outer, UndoLog(transaction.undo_log))
     try:
         if session is not None:
             transaction.in_session(session.enter_savepoint)
@@ -50,7 +50,7 @@ def _create(transaction: Transaction, name: bytes) -> None:
     if emit:
         transaction.begin()
         call_sqlalchemy(emit, transaction.connection.sqlalchemy, name.decode())
-    transaction.connection.command(b"; ".join((*transaction.beginning(), b"SAVEPOINT " + name)))
+    transaction.connection.command(b"; ".join((*transaction.begin_commands(), b"SAVEPOINT " + name)))
 
 
 def _end(transaction: Transaction, event: str, name: bytes, sql: bytes) -> None:

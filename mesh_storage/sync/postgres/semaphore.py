@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from mesh_storage.sync.concurrency import Turn
+from mesh_storage.sync.concurrency import Wakeup
 
 
 class FairSemaphore:
@@ -20,7 +20,7 @@ class FairSemaphore:
 
     def __init__(self, number: int) -> None:
         self._free = deque[None]([None] * number)
-        self._waiting = deque[Turn]()
+        self._waiting = deque[Wakeup]()
 
     def try_acquire(self) -> bool:
         """Acquire a slot if one is free and no other caller is waiting. Return whether a slot was acquired."""
@@ -34,7 +34,7 @@ class FairSemaphore:
 
     def acquire(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
-        turn = Turn()
+        turn = Wakeup()
         queued = False
         try:
             self._waiting.append(turn)
@@ -67,7 +67,7 @@ class FairSemaphore:
             else:
                 turn.give()
 
-    def _withdraw(self, turn: Turn) -> bool:
+    def _withdraw(self, turn: Wakeup) -> bool:
         """Leave the wait queue. Return False if a slot was already assigned to this witer."""
         try:
             self._waiting.remove(turn)

@@ -37,11 +37,11 @@ class TaskTransaction(LazyTransaction):
 
     _is_set_up = False
 
-    def beginning(self) -> tuple[bytes, ...]:
+    def begin_commands(self) -> tuple[bytes, ...]:
         """Return the statements that begin and mark the transaction."""
         assert self.options.fence is not None, "a task holds a lease"
         # A `checkout` listener may have begun the first transaction already.
         if self._is_set_up and self.connection.pgconn.transaction_status != IDLE:
-            return super().beginning()
+            return super().begin_commands()
         self._is_set_up = True
-        return *super().beginning(), _SET_UP % Literal(self.options.fence.name).as_bytes(None)
+        return *super().begin_commands(), _SET_UP % Literal(self.options.fence.name).as_bytes(None)

@@ -29,7 +29,7 @@ from mesh_storage.errors import (
     UnavailableError,
     translate,
 )
-from mesh_storage.models.undo_log import UndoLog
+from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.postgres.events.listeners import Listeners
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -94,7 +94,7 @@ class Transaction:
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
     _repeats_checkout = False
     """Whether a `checkout` listener has left its SQL uncommitted, so that its effect may end with the transaction."""
-    _writes: UndoLog | None = None
+    _undo_log: UndoLog | None = None
     _lock_limit: tuple[bytes, ...] = ()
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
 
@@ -245,7 +245,7 @@ class Transaction:
         return server_state(self.fetch_outside(SERVER_STATE, until), queried_at)
 
     def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
-        return self.connection.run(statement, parameters, self.beginning() + self._lock_limit)
+        return self.connection.run(statement, parameters, self.begin_commands() + self._lock_limit)
 
     def perform(self, action: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
@@ -270,10 +270,10 @@ class Transaction:
 
     def begin(self) -> None:
         """Send BEGIN now if needed, for operations that cannot be pipelined with it. Call this through `perform`."""
-        if statements := self.beginning():
+        if statements := self.begin_commands():
             self.connection.command(b"; ".join(statements))
 
-    def beginning(self) -> tuple[bytes, ...]:
+    def begin_commands(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
         connection = self.connection
         pooler = self.pool.pooler
@@ -381,16 +381,16 @@ class Transaction:
     # Methods for repositories, sessions and savepoints
 
     @property
-    def writes(self) -> UndoLog:
+    def undo_log(self) -> UndoLog:
         """The undo log for the caller's objects since the last commit, rollback or savepoint."""
-        if self._writes is None:
-            self._writes = writes = UndoLog()
-            return writes
-        return (self.savepoints[-1] if self.savepoints else self._writes).latest
+        if self._undo_log is None:
+            self._undo_log = undo_log = UndoLog()
+            return undo_log
+        return (self.savepoints[-1] if self.savepoints else self._undo_log).latest
 
-    def apart(self, entities: Iterable[object]) -> AbstractContextManager[object]:
+    def without_autoflush(self, entities: Iterable[object]) -> AbstractContextManager[object]:
         """Disable autoflush in the block if the session contains any of the objects that are about to be written."""
-        if self.session is None or not any(each in self.session for each in entities):
+        if self.session is None or not any(entity in self.session for entity in entities):
             return _NO_OP
         return self.session.no_autoflush
 
@@ -414,7 +414,7 @@ class Transaction:
         if self.is_reusable():
             self.needs_begin = self.pool.pooler is not None or self._emits_events
 
-    def check_sees_present(self) -> None:
+    def require_no_snapshot(self) -> None:
         """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
 
         Call this method before taking a lock, because an older snapshot would miss the previous lock holder's changes.
@@ -496,7 +496,7 @@ class Transaction:
             if self._changes_versions:  # Notify caches even after an error, because the commit may have succeeded.
                 self.pool.last_commit = object()
         self._changes_versions = self.session is not None
-        if self._writes is not None:
+        if self._undo_log is not None:
             self._end_writes(UndoLog.settle)
         if self.session is not None:
             call_sqlalchemy(self.session.follow_commit)
@@ -530,7 +530,7 @@ class Transaction:
         # If the unit of work requires a lease, check that the lease is still held. The check runs even if the
         # transaction has executed no statement.
         if fence is not None:
-            sql = b"; ".join((*self.beginning(), fence.check, sql))
+            sql = b"; ".join((*self.begin_commands(), fence.check, sql))
         elif connection.pgconn.transaction_status == IDLE:
             return
         wrapper = connection.events.sqlalchemy
@@ -588,9 +588,9 @@ class Transaction:
                 raise
 
     def _end_writes(self, end: Callable[[UndoLog], None]) -> None:
-        if self._writes is not None:
-            end(self._writes)
-            self._writes = None
+        if self._undo_log is not None:
+            end(self._undo_log)
+            self._undo_log = None
 
     def _note_position(self) -> None:
         self.position = None

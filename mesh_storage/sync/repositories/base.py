@@ -66,17 +66,17 @@ class Paginator(Generic[T]):
 class Repository(Generic[M]):
     """Access to one model's table for the lifetime of a unit of work."""
 
-    _aggregate: TableStatements[M]
+    _statements: TableStatements[M]
 
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
 
     def _fetch_all(self, statement: Statement, **parameters: object) -> list[M]:
-        return list(self._aggregate.load.many(self._transaction.fetch_all(statement, parameters)))
+        return list(self._statements.load.many(self._transaction.fetch_all(statement, parameters)))
 
     def _fetch_one(self, statement: Statement, **parameters: object) -> M | None:
         row = self._transaction.fetch_one(statement, parameters)
-        return None if row is None else self._aggregate.load.one(row)
+        return None if row is None else self._statements.load.one(row)
 
     def _fetch_value(self, statement: Statement, **parameters: object) -> Any:
         row = self._transaction.fetch_one(statement, parameters)
@@ -93,7 +93,7 @@ class KeyedRepository(Repository[M]):
     @reads
     def find(self, key: str) -> M | None:
         """Return the entry with this key, or None."""
-        aggregate = self._aggregate
+        aggregate = self._statements
         row = self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
         return None if row is None else aggregate.load.one(row)
 
@@ -104,7 +104,7 @@ class KeyedRepository(Repository[M]):
         Raises:
             NotFoundError: No entry has this key.
         """
-        aggregate = self._aggregate
+        aggregate = self._statements
         rows = self._transaction.fetch_all(aggregate.select, {"key": aggregate.check_key.one(key)})
         if not rows:
             raise NotFoundError(aggregate.name, key)
@@ -113,9 +113,9 @@ class KeyedRepository(Repository[M]):
     @reads
     def get_many(self, keys: Iterable[str]) -> dict[str, M]:
         """Return a dict of the entries with these keys, in the order given. Missing keys are omitted."""
-        wanted = self._aggregate.check_key.column(validation.many("keys", keys))
+        wanted = self._statements.check_key.column(validation.many("keys", keys))
         entries = self._fetch_all(self._select_many, key=list(dict.fromkeys(wanted)))
-        by_key = {vars(entry)[self._aggregate.key_name]: entry for entry in entries}
+        by_key = {vars(entry)[self._statements.key_name]: entry for entry in entries}
         return {key: by_key[key] for key in wanted if key in by_key}
 
     @autocommits
@@ -125,8 +125,8 @@ class KeyedRepository(Repository[M]):
         Raises:
             NotFoundError: No entry has this key.
         """
-        if not self._transaction.execute(self._aggregate.delete, {"key": self._aggregate.check_key.one(key)}):
-            raise NotFoundError(self._aggregate.name, key)
+        if not self._transaction.execute(self._statements.delete, {"key": self._statements.check_key.one(key)}):
+            raise NotFoundError(self._statements.name, key)
 
     @reads
     def page(self, *, after: str | None = None, limit: int = 100) -> Page[M]:
@@ -141,15 +141,15 @@ class KeyedRepository(Repository[M]):
     @reads
     def count(self) -> int:
         """Return the exact number of entries. This requires a full table scan."""
-        return int(self._fetch_value(self._aggregate.count))
+        return int(self._fetch_value(self._statements.count))
 
     @property
     def _select_many(self) -> Statement:
-        return self._aggregate.select_many
+        return self._statements.select_many
 
     def _by_key(self) -> Paginator[M]:
         def fetch(after: Position | None, limit: int) -> list[Row]:
             parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return self._transaction.fetch_all(self._aggregate.page, parameters)
+            return self._transaction.fetch_all(self._statements.page, parameters)
 
-        return Paginator(fetch, self._aggregate.load.many)
+        return Paginator(fetch, self._statements.load.many)

@@ -35,7 +35,7 @@ _MAX_DELETED = 10_000
 class ConsensusLogRepository(Repository[LogEntry]):
     """The Raft log of one group. The default group is named ""."""
 
-    _aggregate = TableStatements(LogEntry)
+    _statements = TableStatements(LogEntry)
 
     def __init__(self, transaction: Transaction, group: str = "") -> None:
         super().__init__(transaction)
@@ -88,7 +88,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
             return int(row[0])
         state = self._state()
         if index != state.snapshot_index or state.snapshot_term is None:
-            raise NotFoundError(self._aggregate.name, index)
+            raise NotFoundError(self._statements.name, index)
         return state.snapshot_term
 
     def compact(self, index: int) -> None:
@@ -178,7 +178,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         data = new.data[0] if new.data else None
         created_at = self._write(self._log.extend_by_one, term=term, index=index, text=new.texts[0], content=data)
         if created_at is not None:
-            return self._aggregate.load.of_values((term, index, stored, created_at[0], None))
+            return self._statements.load.of_values((term, index, stored, created_at[0], None))
         self._append_slowly(new)
         return self.get(index)
 
@@ -260,7 +260,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
         """
         entry = self.find(index)
         if entry is None:
-            raise NotFoundError(self._aggregate.name, index)
+            raise NotFoundError(self._statements.name, index)
         return entry
 
     @reads
@@ -438,7 +438,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
 
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
         """Load entries from rows, keeping binary payloads as bytes."""
-        entries = list(self._aggregate.load.many(rows))
+        entries = list(self._statements.load.many(rows))
         data = [row[-1] for row in rows]  # The binary payload is the last column.
         if data.count(None) < len(data):
             for entry, content in zip(entries, data, strict=True):

@@ -106,7 +106,7 @@ class ConsumerQueue(DeliveryQueue):
     def release_unstarted(self, deliveries: Sequence[Delivery]) -> None:
         """Requeue the deliveries whose leases are still held, as if they had never been claimed."""
         for group in self._group_for_statement(deliveries):
-            attempts = [each.attempts - 1 for each in group]
+            attempts = [delivery.attempts - 1 for delivery in group]
             self._on_leases(settle_sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
 
     def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:

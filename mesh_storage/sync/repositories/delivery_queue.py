@@ -60,7 +60,7 @@ _SWEEP_LIMIT = 10_000
 class DeliveryQueue(KeyedRepository[Message]):
     """The queue operations that the message repository, the consumer and maintenance share."""
 
-    _aggregate = claim_sql.MESSAGES
+    _statements = claim_sql.MESSAGES
 
     @autocommits
     def claim(
@@ -94,7 +94,7 @@ class DeliveryQueue(KeyedRepository[Message]):
                 field="wait",
             )
         claimed = self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
-        return [each.delivery for each in claimed]
+        return [claim.delivery for claim in claimed]
 
     @autocommits_if(settles_one)
     @idempotent_if(has_result)
@@ -125,7 +125,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         for group in groups:
             held = self._acknowledge(group)
             has_changed = has_changed or bool(held)
-            self._settled(held if checked_result is None else self._record_results(held, group, checked_result), group)
+            self._check_settled(
+                held if checked_result is None else self._record_results(held, group, checked_result), group
+            )
         return has_changed
 
     @autocommits_if(settles_one)
@@ -170,9 +172,9 @@ class DeliveryQueue(KeyedRepository[Message]):
             rows = self._on_leases(settle_sql.EXTEND, group, lease=check_lease(lease))
             self._check_held(rows, group)
             stored = {row[:3]: row[3:] for row in rows}
-            for each in self._load_messages(group):
-                attempts, end, key = stored[each.receiver, each.message.id, each.token]
-                extended.append(replace(each, attempts=attempts, leased_until=end, key=key, state="leased"))
+            for delivery in self._load_messages(group):
+                attempts, end, key = stored[delivery.receiver, delivery.message.id, delivery.token]
+                extended.append(replace(delivery, attempts=attempts, leased_until=end, key=key, state="leased"))
         return extended
 
     @autocommits_if(settles_one)
@@ -232,7 +234,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         Cancelled deliveries and deliveries that were acknowledged without a result are not listed. The page is empty if
         the message was deleted.
         """
-        message_id = self._aggregate.check_key.one(message_id)
+        message_id = self._statements.check_key.one(message_id)
         stored = self._transaction.fetch_one(CREATED_AT, {"id": message_id})
 
         def fetch(position: Position | None, number: int) -> list[Row]:
@@ -256,7 +258,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         if ids is None:
             return int(self._fetch_value(backlog_sql.REDRIVE_ALL, **parameters))
-        parameters["id"] = self._aggregate.check_key.column(validation.many("ids", ids))
+        parameters["id"] = self._statements.check_key.column(validation.many("ids", ids))
         return int(self._fetch_value(backlog_sql.REDRIVE, **parameters))
 
     @reads
@@ -355,14 +357,14 @@ class DeliveryQueue(KeyedRepository[Message]):
             elif floor == BEGINNING and seconds > scan_hints.LONG_S:
                 before = self._fetch_value(claim_sql.BEFORE, seconds=clock.now() - started)
                 marks.note(queue, before, floor, 0, seconds)
-            leased = [each for each in locked if each.outcome == "leased"]
-            claimed |= {(each.delivery.receiver, each.delivery.message.id): each for each in leased}
+            leased = [claim for claim in locked if claim.outcome == "leased"]
+            claimed |= {(claim.delivery.receiver, claim.delivery.message.id): claim for claim in leased}
             remaining = limit - len(claimed)
-            if any(each.outcome == "dead" for each in locked):
+            if any(claim.outcome == "dead" for claim in locked):
                 if has_buried:
                     self._bury_exhausted(receivers, remaining, parameters["max_attempts"])
                 has_buried = True
-            if undeliverable := [each for each in locked if each.outcome in ("expired", "gone")]:
+            if undeliverable := [claim for claim in locked if claim.outcome in ("expired", "gone")]:
                 counted = parameters["counted"], parameters["counted_again"]
                 is_blocked = self._discard_claimed(undeliverable, counted) < len(undeliverable)
                 if (has_discarded or is_blocked) and not has_swept:
@@ -400,8 +402,8 @@ class DeliveryQueue(KeyedRepository[Message]):
 
         If a delivery without a visible message must stay, its claim is undone. `counted` is as for `_claim_for`.
         """
-        expired = [_identity(each) for each in undeliverable if each.outcome == "expired"]
-        gone = [each for each in undeliverable if each.outcome == "gone"]
+        expired = [_identity(claim) for claim in undeliverable if claim.outcome == "expired"]
+        gone = [claim for claim in undeliverable if claim.outcome == "gone"]
         removed: list[Row] = []
         if gone and self._may_hide_messages():
             scan_hints.low_water_marks(self._transaction.connection).has_met_hidden = True
@@ -409,7 +411,7 @@ class DeliveryQueue(KeyedRepository[Message]):
             removed = self._discard(discard_sql.DISCARD_ORPHANED, [*map(_identity, gone)])
         if len(removed) < len(gone):
             for has_lapsed, state in ((False, "queued"), (True, "leased")):
-                if claims := [(*_identity(each), each.due_at) for each in gone if each.has_lapsed == has_lapsed]:
+                if claims := [(*_identity(claim), claim.due_at) for claim in gone if claim.has_lapsed == has_lapsed]:
                     self._for_claims(discard_sql.RELEASE, claims, state=state, counted=counted[has_lapsed])
         return len(removed) + self._discard_expired(expired)
 
@@ -423,7 +425,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         The return value counts only the expired deliveries that were deleted. No index covers orphaned deliveries, so
         this method searches for them only if the last claim found at least one.
         """
-        if any(each.outcome == "gone" for each in met) and not self._may_hide_messages():
+        if any(claim.outcome == "gone" for claim in met) and not self._may_hide_messages():
             several, receiver = self._receiver_parameter(receivers)
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
@@ -473,7 +475,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         if len(group) == 1 and group[0].key is None:
             if self._transaction.execute(settle_sql.ACK_ONE, settle_sql.lease(group[0])):
                 return [(group[0].receiver, group[0].message.id)]
-        elif all(each.key is None and each.message.to_node for each in group):
+        elif all(delivery.key is None and delivery.message.to_node for delivery in group):
             held = self._on_leases(settle_sql.ACK, group)
         if len(held) < len(group):
             # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
@@ -491,8 +493,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         names = {row[:2] for row in held}
         # The caller may pass two claims of the same delivery, if the delivery was claimed again after its lease
         # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
-        latest = {(each.receiver, each.message.id): each for each in group}
-        if kept := [each for name, each in latest.items() if name in names]:
+        latest = {(delivery.receiver, delivery.message.id): delivery for delivery in group}
+        if kept := [delivery for name, delivery in latest.items() if name in names]:
             outcome: dict[str, object] = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
             self._transaction.execute(outcomes.KEEP, outcome)
         if len(held) == len(group):
@@ -540,15 +542,19 @@ class DeliveryQueue(KeyedRepository[Message]):
 
     def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
         """Return the deliveries with their messages loaded, because a receipt does not contain the message."""
-        lacking = sorted({each.message.id for each in group if not each.message.to_node})
+        lacking = sorted({delivery.message.id for delivery in group if not delivery.message.to_node})
         rows = self._fetch_messages(lacking, (delivery.receiver for delivery in group)) if lacking else []
         messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
-        stored = {each.id: each for each in messages} | {(each.id, each.to_node): each for each in messages}
+        stored = {message.id: message for message in messages} | {
+            (message.id, message.to_node): message for message in messages
+        }
         return [
             replace(
-                each, message=stored.get((each.message.id, each.receiver)) or stored.get(each.message.id, each.message)
+                delivery,
+                message=stored.get((delivery.message.id, delivery.receiver))
+                or stored.get(delivery.message.id, delivery.message),
             )
-            for each in group
+            for delivery in group
         ]
 
     def _advance(self, heads: list[tuple[str, str, int]]) -> None:
@@ -572,7 +578,7 @@ class DeliveryQueue(KeyedRepository[Message]):
 
     def _settle(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> None:
         self._count_batch_attempts(group)
-        self._settled(self._on_leases(forms, group, **parameters), group)
+        self._check_settled(self._on_leases(forms, group, **parameters), group)
 
     def _count_batch_attempts(self, group: list[Delivery]) -> None:
         """Store the attempt counts of those deliveries in `group` that a handler received in a batch."""
@@ -582,7 +588,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         if own := [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]:
             self._on_leases(batches_sql.COUNT_ATTEMPTS, own, attempts=[delivery.attempts for delivery in own])
 
-    def _settled(self, held: list[Row], group: list[Delivery]) -> None:
+    def _check_settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise if any lease was lost.
 
         Also record which of the deliveries that the consumer is handling have been settled.
@@ -591,13 +597,15 @@ class DeliveryQueue(KeyedRepository[Message]):
         if (call := CURRENT_CALL.get(self._transaction)) is not None:
             unsettled = call.unsettled
             settled = {lease: unsettled.pop(lease) for lease in map(identify_lease, group) if lease in unsettled}
-            self._transaction.writes.before.append(partial(unsettled.update, settled))
+            self._transaction.undo_log.before.append(partial(unsettled.update, settled))
 
     def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""
         if len(held) < len(group):
             names = {row[:2] for row in held}
-            lost = next((each for each in group if (each.receiver, each.message.id) not in names), group[0])
+            lost = next(
+                (delivery for delivery in group if (delivery.receiver, delivery.message.id) not in names), group[0]
+            )
             number = len(group) - len(held)
             described = f"message {lost.message.id!r} to {lost.receiver!r}" + (f" and {number - 1} more" * (number > 1))
             raise self._transaction.fail(

@@ -14,7 +14,7 @@ from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
 from mesh_storage.orm.fallback import bulk
 from mesh_storage.orm.listeners import WRITES
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.sync.concurrency import call_blocking
 from mesh_storage.sync.repositories.model import Load, ModelRepository
@@ -34,7 +34,7 @@ _PARALLELIZATION = 1
 class MeshRepository(ModelRepository[MeshT]):
     """The repository of meshes."""
 
-    _model: Model[Any] = _MESHES
+    _model: ModelInfo[Any] = _MESHES
 
     @reads
     def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
@@ -43,7 +43,7 @@ class MeshRepository(ModelRepository[MeshT]):
         Raises:
             NotFoundError: No mesh has this name.
         """
-        return self._named(name, load)
+        return self._get_by_name(name, load)
 
     @autocommits
     def set_join_key(self, mesh_id: str, key: str | None) -> None:

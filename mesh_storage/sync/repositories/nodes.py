@@ -22,8 +22,8 @@ from mesh_storage.nodes.selectors import Selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
-from mesh_storage.orm.model_info import ForUpdate, Model, model_of
-from mesh_storage.orm.write_values import objects_of
+from mesh_storage.orm.model_info import ForUpdate, ModelInfo, model_of
+from mesh_storage.orm.write_values import preparer_of
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.sync.postgres.private_session import read_in_session
@@ -37,7 +37,7 @@ from mesh_storage.tables.pagination import MAX_ROWS, Page
 class NodeRepository(ModelRepository[NodeT]):
     """The repository of nodes."""
 
-    _model: Model[Any] = NODES
+    _model: ModelInfo[Any] = NODES
     _prefers_id = False
 
     @reads
@@ -53,7 +53,9 @@ class NodeRepository(ModelRepository[NodeT]):
             NotFoundError: No node matches.
             ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
-        return self._named(name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)})
+        return self._get_by_name(
+            name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
+        )
 
     def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
         """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
@@ -75,7 +77,7 @@ class NodeRepository(ModelRepository[NodeT]):
         by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
         if len(by_id) == len(listed) or by is not None:
             return super().put_many(listed, by=by)
-        by_name = [each for each in listed if not _has_id(each)] if by_id else listed
+        by_name = [node for node in listed if not _has_id(node)] if by_id else listed
         super().put_many(by_name, by=(Node.mesh_id, Node.name))
         if by_id:
             try:
@@ -106,19 +108,20 @@ class NodeRepository(ModelRepository[NodeT]):
         node.mesh_labels = merged
         return self.update(node)
 
-    def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
+    def _put_key(self, attribute_dicts: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
-        objects = objects_of(self._model)
+        preparer = preparer_of(self._model)
         given = None if by is None else attribute_list(by)
-        keys = tuple(dict.fromkeys(objects.columns.names_of(given or ())))
+        keys = tuple(dict.fromkeys(preparer.columns.names_of(given or ())))
         if "name" not in keys or not self._model.columns.keys() - {"id", "mesh_id"} >= {*keys}:
-            return objects.columns.unique(given)
+            return preparer.columns.unique(given)
         names = [
-            validation.text("Node.name", objects.unique_key(each, ("name",))["name"], NAME_LENGTH) for each in held
+            validation.text("Node.name", preparer.unique_key(attributes, ("name",))["name"], NAME_LENGTH)
+            for attributes in attribute_dicts
         ]
         # No constraint stops concurrent calls from inserting one name into different meshes, so lock the names.
         self._transaction.require_transaction()
-        self._transaction.fetch_all(*objects.sql.lock_keys(names))
+        self._transaction.fetch_all(*preparer.sql.lock_keys(names))
         stored = self.list(Node.name == sa.any_(sa.literal(names, sa.ARRAY(sa.Text))))
         for name, count in Counter(node.name for node in stored).most_common(1):
             if count > 1:
@@ -341,7 +344,7 @@ def _has_id(node: object) -> bool:
     return isinstance(node, Node) and vars(node).get("id") is not None
 
 
-def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
+def _joined_states(model: ModelInfo[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
     of_states = AGGREGATES["node_states"]
     start = len(model.selected.selected_columns)
     width = len(of_states.names)

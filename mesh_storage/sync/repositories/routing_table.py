@@ -33,7 +33,7 @@ _PUT_CHANGED = ROUTING_TABLE.of_many(
 class RoutingTableRepository(EntryRepository[RoutingEntry]):
     """The repository of the routing table."""
 
-    _aggregate = _entries = ROUTING_TABLE
+    _statements = ROUTING_TABLE
 
     @autocommits
     @idempotent
@@ -59,7 +59,7 @@ class RoutingTableRepository(EntryRepository[RoutingEntry]):
         Unchanged routes are not rewritten. Other writers of the table wait until this unit of work ends.
         """
         arrays, _ = self._arrays(routes)
-        self._transaction.check_sees_present()
+        self._transaction.require_no_snapshot()
         self._transaction.execute(_LOCK)
         self._transaction.execute(_DELETE_OTHERS, {"kept": arrays["key"]})
         if routes:

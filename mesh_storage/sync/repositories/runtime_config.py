@@ -18,7 +18,7 @@ from mesh_storage.util.durations import Duration
 class RuntimeConfigRepository(ExpiringRepository[ConfigEntry]):
     """The repository of the runtime configuration."""
 
-    _aggregate = _entries = _expiring = RUNTIME_CONFIG
+    _statements = RUNTIME_CONFIG
 
     @autocommits
     @idempotent_if(is_unconditional)

@@ -36,7 +36,7 @@ _CHECK = Statement(
 class StateRepository(ExpiringRepository[StateEntry]):
     """The repository of the shared state."""
 
-    _aggregate = _entries = _expiring = STATE
+    _statements = STATE
 
     @autocommits
     @idempotent_if(is_unconditional)
@@ -75,7 +75,7 @@ class StateRepository(ExpiringRepository[StateEntry]):
                 attributes give the current version and value.
         """
         validation.integer("version", version, 1)
-        parameters = {"key": self._aggregate.check_key.one(key), "version": version}
+        parameters = {"key": self._statements.check_key.one(key), "version": version}
         if self._transaction.fetch_one(_CHECK, parameters) is None:
             conflict = self._conflict(key, version)
             present = self.find(key)

@@ -62,8 +62,8 @@ class UndoLog:
         self.in_effect = False
         for restore in reversed(self.before):
             restore()
-        for each in self.states:
-            state = each()
+        for state_ref in self.states:
+            state = state_ref()
             entity = None if state is None else state.obj()
             if entity is not None:
                 make_transient(entity)
@@ -77,22 +77,22 @@ class UndoLog:
 
 
 def mark_written(
-    entity: Any, writes: UndoLog, generated: Iterable[str], before: Mapping[str, Any] | None = None
+    entity: Any, undo_log: UndoLog, generated: Iterable[str], before: Mapping[str, Any] | None = None
 ) -> None:
     """Mark an object as stored, so that a session does not insert it again.
 
-    If the undo log `writes` is rolled back, the object becomes new again. The rollback also removes the attributes
+    If the undo log `undo_log` is rolled back, the object becomes new again. The rollback also removes the attributes
     named in `generated` and restores the values in `before`.
     """
     if generated or before:
-        writes.before.append(partial(_forget, ref(entity), generated, before or {}))
+        undo_log.before.append(partial(_forget, ref(entity), generated, before or {}))
     if "_sa_instance_state" not in entity.__dict__:
         if is_new(entity):
-            setattr(entity, WRITTEN, writes)
+            setattr(entity, WRITTEN, undo_log)
         return
     state = inspect(entity)
     if state.key is None:
-        writes.states.append(ref(state))
+        undo_log.states.append(ref(state))
         session = state.session
         if session is not None:  # The object is pending, so the next flush would insert it again.
             session.expunge(entity)

@@ -13,7 +13,7 @@ from mesh_storage.aio.concurrency import shielded_result
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
-from mesh_storage.sync import open_and_backup
+from mesh_storage.sync import blocking_calls
 
 if TYPE_CHECKING:  # These are not imported at run time, so that the backup package is loaded only when needed.
     from mesh_storage.aio.storage import AsyncMeshStorage
@@ -51,7 +51,7 @@ class AsyncOpening:
             ) from None
         ready = Future[Server]()
         try:
-            await asyncio.to_thread(open_and_backup.open_storage, self._settings, ready.set_result)
+            await asyncio.to_thread(blocking_calls.open_storage, self._settings, ready.set_result)
         except asyncio.CancelledError:  # Close the server in a thread, either now or as soon as it has started.
             loop.run_in_executor(None, ready.add_done_callback, _close)
             raise
