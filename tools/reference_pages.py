@@ -188,14 +188,23 @@ def example(name: str) -> str | None:
     return next(filter(is_main.match, texts), texts[0] if texts else None)
 
 
-def call(name: str, function: Any, model: str = "Model", *, needs_example: bool = False) -> str:
-    """Return the Markdown section for a function, method or property."""
+def call(name: str, function: Any, model: str = "Model", *, needs_example: bool = False, text: str = "") -> str:
+    """Return the Markdown section for a function, method or property. `text` replaces its docstring."""
     name = name.replace("storage.open", "MeshStorage.open")
     shown = example(name)
     if shown is None and needs_example:
         raise SystemExit(f"examples/calls.py has no line with {name}")
-    parts = [f"### {name.rpartition('.')[2]}", f"```python\n{signature(name, function, model)}\n```", prose(function)]
+    text = text or prose(function)
+    parts = [f"### {name.rpartition('.')[2]}", f"```python\n{signature(name, function, model)}\n```", text]
     return "\n\n".join(parts + ([f"Example:\n\n```python\n{shown}\n```"] if shown else []))
+
+
+def _link_if_inherited(kind: type, member: str) -> str:
+    """Return a link to repository.md if the class inherits the member from `ModelRepository`, or an empty string."""
+    base = repositories.ModelRepository
+    if kind is base or getattr(kind, member) is not vars(base).get(member):
+        return ""
+    return f"See [`{base.__name__}.{member}`](repository.md#{member})."
 
 
 def _library_bases(kind: type) -> list[type]:
@@ -236,7 +245,10 @@ def described(name: str, kind: type, model: str = "Model", *, needs_example: boo
         prose(kind),
         attributes(mesh_storage.StorageView if kind is mesh_storage.MeshStorage else kind),
         textwrap.fill(contents, 120, break_on_hyphens=False),
-        *(call(f"{name}.{each}", thing, model, needs_example=needs_example) for each, thing in calls.items()),
+        *(
+            call(f"{name}.{member}", thing, model, needs_example=needs_example, text=_link_if_inherited(kind, member))
+            for member, thing in calls.items()
+        ),
     ]
 
 

@@ -1,7 +1,7 @@
 """In a distributed database, delete the state under a shared node name as the role that gives up the name.
 
 Citus opens one worker connection per role, and rejects a transaction that writes to one shard through two connections.
-The trigger function of `nodes` runs as its owner, so it conflicted with the service's own writes of node states.
+The trigger function of `nodes` runs as its owner, so it conflicted with the application's writes of node states.
 """
 
 from mesh_storage.schema.migrations import ops

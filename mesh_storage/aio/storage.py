@@ -47,6 +47,7 @@ from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.util.callbacks import check_done
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
+from mesh_storage.util.flags import flag_error
 from mesh_storage.util.redaction import as_secret
 
 if TYPE_CHECKING:  # These are not imported at run time, so that the cache and backup modules are loaded only when used.
@@ -158,7 +159,7 @@ class AsyncMeshStorage(AsyncStorageView):
         if telemetry is not None and not isinstance(telemetry, Telemetry):
             raise InvalidInputError(f"telemetry must be Telemetry, not {type(telemetry).__name__}", field="telemetry")
         if not isinstance(lazy, bool):
-            raise InvalidInputError(f"lazy must be True or False, not {type(lazy).__name__}", field="lazy")
+            raise flag_error("lazy", lazy)
         sessions = SessionFactory(session_class)
         if lazy:
             return lazy_class(cls)(settings, LazyServer(settings), telemetry, sessions)
@@ -199,31 +200,7 @@ class AsyncMeshStorage(AsyncStorageView):
     ) -> AbstractAsyncContextManager[AsyncUnitOfWork]:
         """Open a unit of work, which is rolled back at the end of the block unless `commit()` was called.
 
-        Args:
-            read_only: Reject writes with `InvalidInputError`. This is faster, because READ COMMITTED reads need no
-                transaction.
-            isolation: Use "repeatable read" or "serializable" instead of "read committed" (PostgreSQL manual, section
-                13.2).
-            durability: "relaxed" commits asynchronously (PostgreSQL manual, section 30.4). A server crash may then lose
-                transactions committed within the last three `wal_writer_delay` intervals, but never part of a
-                transaction.
-            timeout: The time limit for the whole unit of work, including connection waits, lock waits and the commit.
-                The maximum is one year. Like all durations in this library, it is given in seconds or as a `timedelta`.
-            replica: Read from one of the replicas in `replica_url`. This requires `read_only=True`. If no suitable
-                replica is available within `replica_timeout`, the primary is used. See docs/replicas.md.
-            after: A WAL position from `position()` or `uow.position` that the replica must have replayed.
-            max_lag: The maximum replication lag allowed at the start of the unit of work.
-            position: Record the WAL position of each commit in `uow.position`. This costs one extra round trip.
-            lease: Commit only if this lease is still held. Otherwise `commit()` stores nothing and raises
-                `ConflictError` with the current `holder`. The lease keeps being renewed for as long as the unit of work
-                runs.
-
-        Raises:
-            ConflictError: The commit at the position `after` has been lost.
-            InvalidInputError: An argument is invalid, for example a lease that belongs to another storage.
-            UnavailableError: No connection became available within `pool_timeout` or `connect_timeout`.
-            StorageTimeoutError: The timeout expired.
-            ClosedError: The storage was closed.
+        The parameters and errors are the same as for `begin`.
         """
         return self._context(False, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
 

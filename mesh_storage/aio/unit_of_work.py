@@ -141,8 +141,8 @@ class AsyncUnitOfWork:
         """
         if self._session is None:
             session = session_of(self._transaction)
-            session.is_exposed = True
             self._session = for_caller(session)
+            session.is_exposed = True
         return self._session
 
     @property
@@ -198,7 +198,7 @@ class AsyncUnitOfWork:
     async def _commit_fenced(self) -> None:
         """Commit under a lease. If the lease was lost, raise a `ConflictError` that names the current holder."""
         transaction = self._transaction
-        fence = self._transaction.options.fence
+        fence = transaction.options.fence
         assert fence is not None, "there is a lease"
         await transaction.prepare_commit()  # Flush first, so that flush errors are not mistaken for a lost lease.
         try:

@@ -50,8 +50,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise MeshStorageError(
                 "this unit of work is already open; call begin() or unit_of_work() again for another one"
             )
-        self._is_open = True
         self._started_at = now()
+        self._is_open = True
         observer = self._pool.observer
         self._telemetry = telemetry = (
             None if observer is None or self._options.overflow or not self.is_observed else observer.begin(self.retry)

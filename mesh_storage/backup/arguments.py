@@ -60,11 +60,6 @@ def checked_report(progress: Report | None) -> Report:
     return progress
 
 
-def check_flag(field: str, value: object) -> None:
-    if not isinstance(value, bool):
-        raise InvalidInputError(f"{field} must be True or False, not {type(value).__name__}", field=field)
-
-
 def checked_path(path: str | os.PathLike[str]) -> Path:
     """Validate a backup path and return it as an absolute path."""
     try:

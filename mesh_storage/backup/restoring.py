@@ -20,7 +20,7 @@ from mesh_storage.backup import (
     overwriting,
     table_prerequisites,
 )
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_path, checked_report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
@@ -31,6 +31,7 @@ from mesh_storage.schema.migrations import compatibility, runner
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import require_session
+from mesh_storage.tables import validation
 
 logger = logging.getLogger("mesh_storage")
 
@@ -88,7 +89,7 @@ def restore(
     source = checked_path(path)
     report = checked_report(progress)
     check_jobs(jobs)
-    check_flag("overwrite", overwrite)
+    validation.flag("overwrite", overwrite)
     manifest = read_checked(source, report)
     require_session(server)
     restore_checked(server, manifest, source, report, overwrite=overwrite, jobs=jobs)

@@ -17,7 +17,6 @@ from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
     Report,
-    check_flag,
     check_jobs,
     checked_path,
     checked_report,
@@ -94,7 +93,7 @@ def backup(
     report = checked_report(progress)
     named = [validation.text("tables", name) for name in validation.many("tables", tables)]
     check_jobs(jobs)
-    check_flag("verify", verify)
+    validation.flag("verify", verify)
     if os.path.lexists(target):
         raise _already_exists(target)
     # Choose the directory's name before creating the directory. The `finally` block can then remove the directory, no

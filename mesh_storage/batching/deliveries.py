@@ -153,7 +153,11 @@ def _unblock_keys(removed: list[Row]) -> tuple[Statement, Parameters] | None:
     if not heads:
         return None
     receivers, keys, numbers = zip(*heads, strict=True)
-    return settle_sql.ADVANCE[True], {"receiver": [*receivers], "key": [*keys], "seq": [*numbers]}
+    return settle_sql.ADVANCE[settle_sql.SEVERAL_RECEIVERS], {
+        "receiver": [*receivers],
+        "key": [*keys],
+        "seq": [*numbers],
+    }
 
 
 def _record_results(parameters: Parameters, removed: list[Row]) -> tuple[Statement, Parameters] | None:

@@ -27,7 +27,7 @@ def decode(receipt: str) -> tuple[str, str, int]:
     with suppress(ValueError, struct.error):
         decoded = base64.urlsafe_b64decode(f"{receipt[:_MAX_LENGTH]}==")
         (token,) = struct.unpack_from("!q", decoded, 4)
-        (receiver, message_id) = decoded[12:].decode().split("\0")
+        receiver, message_id = decoded[12:].decode().split("\0")
         if receiver and message_id and encode(receiver, message_id, token) == receipt:
             return receiver, message_id, token
     raise InvalidInputError(

@@ -47,7 +47,7 @@ def resembles_library_table(name: str, columns: Collection[str], revision: str |
     """Return whether a table with these columns can be the library table `name`.
 
     A table that the legacy Go service or the schema at `revision` has needs only its key and most of its columns, so
-    that nobody is advised to move a damaged library table away.
+    that an error never advises moving a damaged library table away.
     """
     expected = ORIGINAL_COLUMNS[name]
     present = sum(column in columns for column in expected)

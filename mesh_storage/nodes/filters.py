@@ -90,17 +90,17 @@ def _is_after_id(condition: Any) -> bool:
 class NodeListing(Listing[M]):
     """A listing of the nodes that match all of the given filters."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0917 - the filters are in the order of the repository's methods
         self,
         model: ModelInfo[M],
         criteria: Iterable[Any],
         order_by: Any,
-        *,
         mesh_id: str | None = None,
         status: str | Iterable[str] | None = None,
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        *,
         selected: Rows | None = None,
         is_paged: bool = True,
     ) -> None:

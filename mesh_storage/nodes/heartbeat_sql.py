@@ -5,7 +5,7 @@ from __future__ import annotations
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
 from mesh_storage.models.column_types import clamp_timestamp_sql
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
@@ -73,8 +73,10 @@ def _stale(source: str, condition: str) -> Statement:
 _STALE_STATES = f"(SELECT * FROM mesh_node_state AS s WHERE {_IS_STALE} OFFSET 0)"
 STALE = _stale("mesh_node_state", "true")
 """Selects stale node states, least recently updated first, starting after a given sort key."""
-STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stale(_STALE_STATES, _OF_NODE)}
-"""Variants of `STALE` that include only existing nodes. The key is True for a distributed database."""
+STALE_EXISTING = StatementVariants(
+    single_server=_stale("mesh_node_state", _LATEST_OF_NODE), distributed=_stale(_STALE_STATES, _OF_NODE)
+)
+"""Variants of `STALE` that include only existing nodes."""
 
 
 def resume_parameters(after: object) -> dict[str, object]:
@@ -106,8 +108,8 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
 
 # On a single server, `MARK_LOST` skips locked rows. The transaction that holds such a lock is either recording a
 # heartbeat or marking the node as lost.
-MARK_LOST = {
-    False: _mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
-    True: _mark_lost(_STALE_STATES, _OF_NODE),
-}
-"""Marks stale nodes as lost and returns their states. The distributed variant (True) may wait for row locks."""
+MARK_LOST = StatementVariants(
+    single_server=_mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
+    distributed=_mark_lost(_STALE_STATES, _OF_NODE),
+)
+"""Marks stale nodes as lost and returns their states. The distributed variant may wait for row locks."""

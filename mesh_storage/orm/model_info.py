@@ -88,7 +88,8 @@ class ModelInfo(Generic[M]):
         self.entities: Rows = sa.select(cast("Any", model))
         """An ORM SELECT of all the model's objects, for use with a Session."""
         tables = frozenset(table.name for descendant in mapper.self_and_descendants for table in descendant.tables)
-        self.read_footprint, self.write_footprint = (_footprint(tables, writes=writes) for writes in (False, True))
+        self.read_footprint = _footprint(tables, writes=False)
+        self.write_footprint = _footprint(tables, writes=True)
         """Placeholder statements that describe a read or a write through a Session, and name the tables involved."""
 
     @cached_property

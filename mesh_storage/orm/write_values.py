@@ -152,8 +152,8 @@ class WritePreparer(Generic[M]):
     ) -> list[Sent]:
         """Return the values to insert for each object.
 
-        A missing value is replaced by the column's default. None is also replaced by the default, unless `keep_nulls` is
-        true.
+        A missing value is replaced by the column's default. None is also replaced by the default, unless `keep_nulls`
+        is true.
         """
         columns = self.columns
         nones = columns.json_nulls | self.explicit_nulls if keep_nulls else columns.json_nulls
@@ -180,8 +180,8 @@ class WritePreparer(Generic[M]):
         The unique key is the key that `put` has just looked up.
         """
         (row,) = self.build_inserts([attributes], originals, keep_nulls=True)
-        # A default for the key was computed once for the lookup, and again by `build_inserts`. Keep the value that was used for
-        # the lookup.
+        # A default for the key was computed once for the lookup, and again by `build_inserts`. Keep the value that was
+        # used for the lookup.
         for name in self.columns.decorated.intersection(by):
             originals.get(id(attributes), {}).pop(name, None)
         return row | {name: identified[name] for name in by}

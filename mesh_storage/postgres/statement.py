@@ -171,3 +171,10 @@ def _values_of(*names: str) -> Callable[[Any], Sequence[Any]]:
     if len(names) > 1:
         return itemgetter(*names)
     return (lambda parameters: (parameters[names[0]],)) if names else lambda _: ()
+
+
+class StatementVariants(NamedTuple):
+    """A statement that needs different SQL on a single server and in a distributed database."""
+
+    single_server: Statement
+    distributed: Statement

@@ -15,10 +15,11 @@ from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMism
 from mesh_storage.models import alembic_hooks
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.transaction.options import BEGIN
+from mesh_storage.postgres.transaction.options import BEGIN_READ_ONLY
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
+from mesh_storage.sharding.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
 from mesh_storage.sync.bootstrap import check_session, opened, require_session
 from mesh_storage.sync.postgres import engine
 from mesh_storage.util.redaction import as_secret
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("mesh_storage")
 
-_IS_DISTRIBUTED = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = to_regclass('mesh_messages') AND indisprimary"
 _UPGRADE = (
     "run: mesh-storage upgrade (or alembic upgrade head). The alembic command needs an env.py that calls "
     "mesh_storage.schema.run_migrations, or script_location = mesh_storage:alembic"
@@ -130,7 +130,7 @@ def ensure(server: Server) -> Server:
     try:
         with engine.connect(server.connect) as connection:
             if server.local_parameters is not None:
-                begin = (*BEGIN[None, True], server.local_parameters.encode())
+                begin = (*BEGIN_READ_ONLY, server.local_parameters.encode())
                 connection.execute(b"; ".join(begin))
             else:
                 check_session(connection, server)
@@ -139,7 +139,7 @@ def ensure(server: Server) -> Server:
             is_outdated = location.revision in (None, *revisions()[:-1])
             if is_outdated and (collisions := table_lookup.describe_collisions(connection, location)):
                 raise SchemaMismatchError(collisions)
-            if connection.execute(_IS_DISTRIBUTED).fetchone() == (True,):
+            if connection.execute(IS_DISTRIBUTED_IF_DEPLOYED).fetchone() == (True,):
                 server = server.as_distributed()
     except psycopg.Error as error:
         translated = translate(error)

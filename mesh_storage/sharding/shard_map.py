@@ -13,10 +13,11 @@ from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sharding.text_hash import hash_text
 
-IS_DISTRIBUTED = Statement(
-    "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
-)
+_HAS_COMPOSITE_KEY = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = {table} AND indisprimary"
+IS_DISTRIBUTED = Statement(_HAS_COMPOSITE_KEY.format(table="'mesh_messages'::regclass"))
 """Selects whether message ids are unique only per receiver, which is the case in a distributed database."""
+IS_DISTRIBUTED_IF_DEPLOYED = _HAS_COMPOSITE_KEY.format(table="to_regclass('mesh_messages')")
+"""The SQL of `IS_DISTRIBUTED`, but it returns no row instead of failing if the table does not exist yet."""
 FEATURES = Statement(
     """
     SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, bool_and(

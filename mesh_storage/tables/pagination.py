@@ -26,7 +26,7 @@ Position: TypeAlias = tuple[str | int, ...]
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
-    """One page of results, in key order. Iterating over a page yields its items. Even an empty page is true."""
+    """One page of results, in the listing's order. Iterating over it yields its items. Even an empty page is true."""
 
     items: list[T]
     """The items on this page."""

@@ -17,6 +17,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.postgres.types.jsonb import check_text
 from mesh_storage.postgres.types.value_size import MAX_STATEMENT_BYTES, check_statement_size
+from mesh_storage.util.flags import flag_error
 
 T = TypeVar("T")
 
@@ -157,7 +158,7 @@ def join_key_hash(field: str, value: object) -> str:
 
 def flag(field: str, value: object) -> bool:
     if not isinstance(value, bool):
-        raise InvalidInputError(f"{field} must be a bool, not {type(value).__name__}", field=field)
+        raise flag_error(field, value)
     return value
 
 

@@ -53,7 +53,7 @@ def parse_header(line: int, cells: list[Any], options: Options, delimiter: str =
     nodes = {*chosen, *(_find_column("nodes", text[:100]) for text in texts)} - {None}
     if {"source", "target"} <= routes and not {"name", "ip_address"} <= nodes:
         return Header(len(routes), line, "routes", texts, delimiter)
-    # An id beside one end of a link belongs to an edge list whose other end was not recognized.
+    # An id next to one end of a link belongs to an edge list whose other end was not recognized.
     if nodes & {"name", "ip_address"} or ("id" in nodes and routes.isdisjoint({"source", "target"})):
         certain = {_find_column("nodes", text[:100]) for text in texts if normalized(text) not in COMMON_VALUES}
         is_doubtful = not chosen and certain.isdisjoint({"name", "ip_address"})

@@ -20,8 +20,8 @@ class Backoff:
     def next_pause(self, at_least: float = 0.0) -> float:
         """Count a failure, and return the seconds to wait before the next attempt."""
         length = min(self._longest, max(self.length, at_least))
-        self.failures = self.failures + 1
         self.length = min(self._longest, 2 * length)
+        self.failures += 1
         return with_jitter(length)
 
     def reset(self) -> None:

@@ -54,8 +54,20 @@ def test_nodes_of_different_meshes_can_have_the_same_name(uow: UnitOfWork) -> No
     assert [each.id for each in uow.nodes.put_many(node("same", mesh_id=mesh, port=1) for mesh in meshes)] == ids
     assert [each.id for each in paged(uow.nodes, order_by="name", limit=1)] == sorted(ids)
     assert uow.nodes.get_by_name("same", meshes[2]).id == ids[2]
-    with pytest.raises(ConflictError, match="more than one Node"):
+    with pytest.raises(ConflictError, match="more than one Node matches: pass mesh_id"):
         uow.nodes.get_by_name("same")
+
+
+def test_put_of_renamed_node_suggests_update(storage: MeshStorage) -> None:
+    stored = storage.nodes.add(node("old"))
+    stored.name = "new"
+    with pytest.raises(AlreadyExistsError, match=r"use update\(\) to rename"):
+        storage.nodes.put(stored)
+    storage.nodes.update(stored)
+    assert storage.nodes.get_by_name("new").id == stored.id
+    stored.name = "newer"
+    storage.nodes.put(stored, by=[Node.id])
+    assert storage.nodes.get_by_name("newer").id == stored.id
 
 
 @pytest.mark.parametrize("has_mesh", [True, False])

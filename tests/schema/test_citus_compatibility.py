@@ -26,6 +26,7 @@ from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql.settle import SEVERAL_RECEIVERS
 from mesh_storage.models import table_names
 from mesh_storage.models.base import Base
 from mesh_storage.nodes import heartbeat_sql
@@ -50,16 +51,20 @@ CHANGING = re.compile(
 )
 ONE_SERVER = (
     *(
-        enqueue_sql.ENQUEUE[False],
-        delete_sql.PURGE[False],
-        retention_sql.MESSAGES[False],
-        heartbeat_sql.MARK_LOST[False],
+        enqueue_sql.ENQUEUE.single_server,
+        delete_sql.PURGE.single_server,
+        retention_sql.MESSAGES.single_server,
+        heartbeat_sql.MARK_LOST.single_server,
     ),
-    *(claim_sql.CLAIM_OF_SEVERAL, settle_sql.ACK_ANY[True], settle_sql.EXTEND_UNLOCKED[True]),
-    *(claim_sql.CLAIM_DELIVERABLE[True], claim_sql.BURY_EXHAUSTED[True], discard_sql.RELEASE[True]),
-    *(discard_sql.DISCARD_EXPIRED[True], discard_sql.DISCARD_ORPHANED[True]),
+    *(claim_sql.CLAIM_OF_SEVERAL, settle_sql.ACK_ANY[SEVERAL_RECEIVERS], settle_sql.EXTEND_UNLOCKED[SEVERAL_RECEIVERS]),
+    *(
+        claim_sql.CLAIM_DELIVERABLE[SEVERAL_RECEIVERS],
+        claim_sql.BURY_EXHAUSTED[SEVERAL_RECEIVERS],
+        discard_sql.RELEASE[SEVERAL_RECEIVERS],
+    ),
+    *(discard_sql.DISCARD_EXPIRED[SEVERAL_RECEIVERS], discard_sql.DISCARD_ORPHANED[SEVERAL_RECEIVERS]),
     *(combined_calls.CLAIM_EACH, combined_calls.ACK_EACH),
-    *(delete_sql.DELETE[False], delete_sql.DELETE_UNDELIVERED[False]),
+    *(delete_sql.DELETE.single_server, delete_sql.DELETE_UNDELIVERED.single_server),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""
 

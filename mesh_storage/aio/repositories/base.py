@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 from mesh_storage.aio.postgres.shards import is_single_server
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import NotFoundError
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row, Statement, StatementVariants
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position, decode, encode
@@ -84,6 +84,9 @@ class AsyncRepository(Generic[M]):
 
     async def _is_single_server(self) -> bool:
         return await is_single_server(self._transaction)
+
+    async def _choose_variant(self, variants: StatementVariants) -> Statement:
+        return variants.single_server if await is_single_server(self._transaction) else variants.distributed
 
 
 class AsyncKeyedRepository(AsyncRepository[M]):

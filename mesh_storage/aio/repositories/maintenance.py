@@ -9,7 +9,7 @@ from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.messaging.scan_hints import FIRST, MessagePosition, purge_progress
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import StatementVariants
 from mesh_storage.raft import sql as raft_sql
 from mesh_storage.retention_sql import Maintained
 
@@ -27,7 +27,9 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         ((expired, changes, distributed),) = await self._transaction.fetch_all(retention_sql.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # Cache this flag to save a query later.
         step = {"limit": retention_sql.STEP}
-        abandoned = await self._transaction.fetch_all(discard_sql.FIND_ABANDONED[not distributed], step)
+        variants = discard_sql.FIND_ABANDONED
+        find_abandoned = variants.distributed if distributed else variants.single_server
+        abandoned = await self._transaction.fetch_all(find_abandoned, step)
         if abandoned and not await self._may_hide_messages():
             await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED, step))
@@ -39,13 +41,13 @@ class AsyncMaintenance(AsyncDeliveryQueue):
             )
         return Maintained(expired, changes, messages)
 
-    async def remove_messages(self, statements: dict[bool, Statement], limit: int, **parameters: object) -> int:
+    async def remove_messages(self, statements: StatementVariants, limit: int, **parameters: object) -> int:
         """Delete up to `limit` messages with one of the given purge statements, and return how many were deleted.
 
         The scan resumes where the previous step ended, and restarts from the beginning when it finds no more messages.
         Messages locked by other transactions are skipped.
         """
-        statement = statements[not await self._is_single_server()]
+        statement = await self._choose_variant(statements)
         progress = purge_progress(self._transaction.connection)
         number = 0
         # Reset the purge progress on rollback, because a rollback restores the deleted messages.

@@ -208,6 +208,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if key is not None:
             parameters["key"] = validation.text("key", key, enqueue_sql.KEY_LENGTH)
         keyed = key is not None
+        has_expiry = expires is not None
         to_others = parameters["receivers"] != [attributes.get("to_node")]
         if to_others and self._transaction.pool.is_distributed:
             raise _other_receivers_error()
@@ -215,7 +216,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             with self._transaction.without_autoflush([message]):
                 send = enqueue_sql.SEND[keyed, to_others]
                 queue = enqueue_sql.QUEUE[keyed]
-                await self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
+                await self._store_by(send[has_expiry], queue[has_expiry], message, **parameters)
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
                 raise _other_receivers_error() from error
@@ -241,8 +242,9 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return 0
         positions = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
         parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
-        send = enqueue_sql.SEND_MANY[expires is not None]
-        queue = enqueue_sql.QUEUE_MANY[expires is not None]
+        has_expiry = expires is not None
+        send = enqueue_sql.SEND_MANY[has_expiry]
+        queue = enqueue_sql.QUEUE_MANY[has_expiry]
         writer = AsyncShardedWriter(self._transaction)
         queued = 0
         # Another transaction may delete an existing message before this call has queued it. In that case, the next
@@ -281,7 +283,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             "since": validation.unix_time("since", since),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return int(await self._fetch_value(enqueue_sql.ENQUEUE[not await self._is_single_server()], **parameters))
+        statement = await self._choose_variant(enqueue_sql.ENQUEUE)
+        return int(await self._fetch_value(statement, **parameters))
 
     async def delete(self, key: str) -> None:
         """Delete the message with this id and all of its deliveries. A later `ack` of one of those deliveries fails.
@@ -314,7 +317,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if ids is not None:
             parameters["id"] = checked = self._statements.check_key.column(validation.many("ids", ids))
         acknowledged = await self._ack_current_deliveries(checked, receiver) if validation.flag("held", held) else 0
-        row = await self._transaction.fetch_one(delete_sql.CANCEL[ids is not None, held], parameters)
+        by_id = ids is not None
+        row = await self._transaction.fetch_one(delete_sql.CANCEL[by_id, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
         await self._follow(heads)
@@ -329,7 +333,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
         checked = sorted(set(self._statements.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
-        statement = delete_sql.DELETE_UNDELIVERED[not await self._is_single_server()]
+        statement = await self._choose_variant(delete_sql.DELETE_UNDELIVERED)
         deleted = 0
         # Another transaction may change a delivery before this call has locked it. The affected messages are tried
         # again in the next iteration.
@@ -382,12 +386,12 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             has_start = not (newest_first and begins)
             by_receiver = "receiver" in start
             if not by_receiver:
-                page = listing.pages[False, newest_first, has_start]
+                page = listing.pages[by_receiver, newest_first, has_start]
                 rows = await self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
                 if len(set(map(itemgetter(0), rows))) == len(rows):
                     return rows[:limit]
                 by_receiver = True
-            page = listing.pages[True, newest_first, has_start]
+            page = listing.pages[by_receiver, newest_first, has_start]
             return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
@@ -522,7 +526,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             place = listing.place(rows[-1])
 
     async def _delete(self, ids: list[str]) -> int:
-        row = await self._transaction.fetch_one(delete_sql.DELETE[not await self._is_single_server()], {"id": ids})
+        statement = await self._choose_variant(delete_sql.DELETE)
+        row = await self._transaction.fetch_one(statement, {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
         await self._follow(heads)

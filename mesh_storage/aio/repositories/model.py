@@ -57,6 +57,7 @@ _MAX_PUT_ROUNDS = 5
 """The maximum number of attempts that `put` makes while other transactions keep inserting and deleting the same rows.
 """
 _CHUNK_SIZE = 1_000
+_ADD_CRITERION = "add a criterion, or use first() or list()"
 T = TypeVar("T")
 
 
@@ -76,11 +77,28 @@ def _require_criteria(call: str, criteria: Sequence[Criterion]) -> None:
         )
 
 
+def _group_by_shape(rows: Sequence[Sent], by: Names) -> tuple[list[int], list[list[int]]]:
+    """Return the indexes of the rows that have no key, and groups of indexes whose rows can share a statement.
+
+    The rows of a group set the same attributes, and have NULL in the same parts of the key.
+    """
+    keyless: list[int] = []
+    by_shape = defaultdict[object, list[int]](list)
+    for index, row in enumerate(rows):
+        if row:
+            shape = (*row, *(row[name] is None for name in by))
+            by_shape[shape].append(index)
+        else:
+            keyless.append(index)
+    return keyless, [group for _, group in sorted(by_shape.items(), key=repr)]
+
+
 class AsyncModelRepository(Generic[M]):
     """The repository for a mapped class, as returned by `uow.repository(Device)`."""
 
     _model: ModelInfo[M]
     _ignores_listeners = False
+    _ambiguous_name_remedy = _ADD_CRITERION
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M] | None = None) -> None:
         self._transaction = transaction
@@ -118,7 +136,7 @@ class AsyncModelRepository(Generic[M]):
         """
         model = self._model
         if isinstance(key, EXPRESSIONS):
-            return await self._only((key, *more), load, for_update)
+            return await self._find_one((key, *more), load, for_update)
         whole = (key, *more) if len(model.keys) == 1 else model.whole_key(key, more)
         parameters = model.key(whole)
         related = (
@@ -345,7 +363,8 @@ class AsyncModelRepository(Generic[M]):
             else:
                 with self._transaction.without_autoflush([entity]):
                     while not (rows := await self._write(preparer.sql.update(key, values, expected), [values])):
-                        expected = self._resolve_version_mismatch(entity, await self.get(*key), key, expected)
+                        stored = await self.get(*key)
+                        expected = self._resolve_version_mismatch(entity, stored, key, expected)
                 return self._apply_returned_rows([entity], rows, originals)[0]
         await self._update_in_session(entity, key, expected)
         return entity
@@ -482,13 +501,13 @@ class AsyncModelRepository(Generic[M]):
         rows = await self._transaction.fetch_all(*listing.rows(limit, for_update, offset=offset, is_ordered=is_ordered))
         return await self._load_objects(rows, related)
 
-    async def _only(self, criteria: Sequence[Any], load: Load, for_update: ForUpdate) -> M | None:
+    async def _find_one(self, criteria: Sequence[Any], load: Load, for_update: ForUpdate) -> M | None:
         listing = Listing(self._model, criteria, None, is_paged=False)
-        return self._single(await self._list(listing, load, 2, for_update, is_ordered=False))
+        return self._require_at_most_one(await self._list(listing, load, 2, for_update, is_ordered=False))
 
-    def _single(self, entities: Sequence[M]) -> M | None:
+    def _require_at_most_one(self, entities: Sequence[M], remedy: str = _ADD_CRITERION) -> M | None:
         if len(entities) > 1:
-            raise ConflictError(f"more than one {self._model.name} matches: add a criterion, or use first() or list()")
+            raise ConflictError(f"more than one {self._model.name} matches: {remedy}")
         return entities[0] if entities else None
 
     async def _get_by_name(self, name: str, load: Load, **others: str) -> M:
@@ -496,11 +515,13 @@ class AsyncModelRepository(Generic[M]):
         related = self._validate_read_options(load)
         statement, values = model.named(name, **others)
         if self._needs_session(READS, related):
-            entity = await self._only([getattr(model.model, key) == values[key] for key in values], related, False)
+            criteria = [getattr(model.model, key) == values[key] for key in values]
+            listing = Listing(model, criteria, None, is_paged=False)
+            entities = await self._list(listing, related, 2, False, is_ordered=False)
         else:
-            entity = self._single(
-                await self._load_objects(await self._transaction.fetch_all(statement, values), related)
-            )
+            rows = await self._transaction.fetch_all(statement, values)
+            entities = await self._load_objects(rows, related)
+        entity = self._require_at_most_one(entities, self._ambiguous_name_remedy)
         if entity is None:
             raise NotFoundError(model.name, name, by_name=True)
         return entity
@@ -726,65 +747,78 @@ class AsyncModelRepository(Generic[M]):
         with a second unique key.
         """
         preparer = preparer_of(self._model)
-        by_shape = defaultdict[object, list[int]](list)
-        for number, row in enumerate(rows):
-            by_shape[(*row, *(row[name] is None for name in by)) if row else None].append(number)
-        keyless = by_shape.pop(None, [])
-        keyless_rows = preparer.build_inserts(
-            [attribute_dicts[number] for number in keyless], originals, keep_nulls=True
+        # Throughout this method, a row is identified by its index in `rows`.
+        keyless, groups = _group_by_shape(rows, by)
+        keyless_inserts = preparer.build_inserts(
+            [attribute_dicts[index] for index in keyless], originals, keep_nulls=True
         )
-        stored: dict[int, Row] = {}
-        groups = [numbers for _, numbers in sorted(by_shape.items(), key=repr)]
-        keys = {number: preparer.canonical_key(row, by) for number, row in enumerate(rows) if row}
+        keys = {index: preparer.canonical_key(row, by) for index, row in enumerate(rows) if row}
+        finished: dict[int, Row] = {}
         is_locked = False
         for rounds_left in reversed(range(_MAX_PUT_ROUNDS)):
-            differing, deferrable = await self._compare(rows, groups, by, stored)
+            outdated, deferrable = await self._compare(rows, groups, by, finished)
             # To avoid deadlocks, rows are inserted in a fixed order, and existing rows are locked only after all
             # inserts.
-            new = sorted(keys.keys() - {*stored, *differing}, key=lambda number: repr(keys[number]))
+            missing = sorted(keys.keys() - {*finished, *outdated}, key=lambda index: repr(keys[index]))
             # ON CONFLICT does not support deferrable unique constraints. Lock the key values explicitly instead, so
             # that concurrent calls do not insert the same key.
-            if new and deferrable is Deferrable.KEY and not is_locked:
-                await self._transaction.fetch_all(*preparer.sql.lock_keys([keys[number] for number in new]))
+            if missing and deferrable is Deferrable.KEY and not is_locked:
+                await self._transaction.fetch_all(*preparer.sql.lock_keys([keys[index] for index in missing]))
                 is_locked = True
                 continue
+
+            # Discard any state left by an earlier attempt whose INSERT conflicted with a concurrent transaction.
+            for index in keys:
+                originals.pop(id(attribute_dicts[index]), None)
             # Compute all default values before the first write. Computing a default may reveal that the call needs a
             # Session, and no row must have been written at that point.
-            for number in keys:
-                # Discard any state left by an earlier attempt whose INSERT conflicted with a concurrent transaction.
-                originals.pop(id(attribute_dicts[number]), None)
-            renewed = {
-                number: preparer.compute_onupdate(attribute_dicts[number], rows[number], originals)
-                for number in differing
+            updates = {
+                index: preparer.compute_onupdate(attribute_dicts[index], rows[index], originals) | rows[index]
+                for index in outdated
             }
-            sent = [preparer.build_keyed_insert(attribute_dicts[number], rows[number], by, originals) for number in new]
+            inserts = [
+                preparer.build_keyed_insert(attribute_dicts[index], rows[index], by, originals) for index in missing
+            ]
+
+            if keyless_inserts:
+                finished |= zip(keyless, await self._insert(keyless_inserts), strict=True)
+                keyless_inserts = []
             # On the last attempt, do not skip conflicts, so that the server reports which constraint is violated.
-            skips = rounds_left > 0 and deferrable is not Deferrable.KEY
-            if keyless_rows:
-                stored |= zip(keyless, await self._insert(keyless_rows), strict=True)
-                keyless_rows = []
-            added = await self._insert(sent, skip_existing=skips, by=by if deferrable else ())
-            if len(added) == len(new):
-                stored |= zip(new, added, strict=True)
-                for numbers in groups:
-                    changes = {n: renewed[n] | rows[n] for n in numbers if n in differing}
-                    if changes:
-                        listed = [*changes]
-                        sent = [*changes.values()]
-                        replace = preparer.sql.replace(sent, by, [differing[number] for number in changes])
-                        stored |= {listed[row[-1]]: row[:-1] for row in await self._write(replace, sent)}
-            if len(stored) == len(rows):
-                return stored
+            skip_existing = rounds_left > 0 and deferrable is not Deferrable.KEY
+            inserted = await self._insert(inserts, skip_existing=skip_existing, by=by if deferrable else ())
+            if len(inserted) == len(missing):
+                finished |= zip(missing, inserted, strict=True)
+                if updates:
+                    finished |= await self._update_outdated(updates, outdated, groups, by)
+            if len(finished) == len(rows):
+                return finished
         raise self._transaction.fail(
             ConflictError(
                 f"a {self._model.name} was repeatedly deleted by another transaction during put; retry", retryable=True
             )
         )
 
+    async def _update_outdated(
+        self, updates: dict[int, Sent], outdated: dict[int, Row], groups: Sequence[Sequence[int]], by: Names
+    ) -> dict[int, Row]:
+        """Apply `updates` to the `outdated` rows with one statement per group, and return the updated rows by index."""
+        statements = preparer_of(self._model).sql
+        updated: dict[int, Row] = {}
+        for group in groups:
+            indexes = [index for index in group if index in updates]
+            if not indexes:
+                continue
+            values = [updates[index] for index in indexes]
+            statement = statements.replace(values, by, [outdated[index] for index in indexes])
+            for row in await self._write(statement, values):
+                position = row[-1]
+                updated[indexes[position]] = row[:-1]
+        return updated
+
     async def _compare(
-        self, rows: builtins.list[Sent], groups: builtins.list[builtins.list[int]], by: Names, stored: dict[int, Row]
+        self, rows: builtins.list[Sent], groups: builtins.list[builtins.list[int]], by: Names, finished: dict[int, Row]
     ) -> tuple[dict[int, Row], Deferrable]:
-        """Compare the rows with the database, and add the rows that are unchanged to `stored`.
+        """Compare the rows with the database, and add the rows that are unchanged to `finished`.
 
         Returns the stored rows that differ, and which constraints of the table are deferrable.
 
@@ -793,21 +827,25 @@ class AsyncModelRepository(Generic[M]):
                 collation.
         """
         preparer = preparer_of(self._model)
-        differing: dict[int, Row] = {}
+        outdated: dict[int, Row] = {}
         deferrable = Deferrable.NONE
-        for numbers in groups:
-            missing = [number for number in numbers if number not in stored]
-            sent = [rows[number] for number in missing]
-            for row in await self._write(preparer.sql.compare(sent, by), sent) if sent else ():
+        for group in groups:
+            pending = [index for index in group if index not in finished]
+            if not pending:
+                continue
+            values = [rows[index] for index in pending]
+            for row in await self._write(preparer.sql.compare(values, by), values):
                 differs, position = row[-2:]
                 if position < 0:
                     deferrable = min(deferrable, Deferrable(position))
+                elif differs:
+                    outdated[pending[position]] = row[:-2]
                 else:
-                    (differing if differs else stored)[missing[position]] = row[:-2]
-        found = [*stored.values(), *differing.values()]
+                    finished[pending[position]] = row[:-2]
+        found = [*finished.values(), *outdated.values()]
         if len(found) > 1 and len(set(map(repr, self._model.identities(found)))) < len(found):
             raise self._transaction.fail(preparer.duplicate_key(by))
-        return differing, deferrable
+        return outdated, deferrable
 
     def _apply_returned_rows(
         self, entities: builtins.list[M], rows: builtins.list[Row], originals: Originals, *, is_added: bool = False

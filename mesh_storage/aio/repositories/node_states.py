@@ -116,7 +116,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         }
         statement = sql.STALE
         if validation.flag("existing", existing):
-            statement = sql.STALE_EXISTING[not await self._is_single_server()]
+            statement = await self._choose_variant(sql.STALE_EXISTING)
         return await self._fetch_all(statement, **parameters)
 
     @autocommits
@@ -138,7 +138,8 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             "older_than": check_duration("older_than", older_than, _MAX_AGE_S, shortest=0),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return await self._fetch_all(sql.MARK_LOST[not await self._is_single_server()], **parameters)
+        statement = await self._choose_variant(sql.MARK_LOST)
+        return await self._fetch_all(statement, **parameters)
 
     @property
     def _select_many(self) -> Statement:

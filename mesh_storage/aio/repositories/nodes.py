@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
 from mesh_storage.changefeed.types import AGGREGATES
-from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
@@ -37,6 +37,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
 
     _model: ModelInfo[Any] = NODES
     _prefers_id = False
+    _ambiguous_name_remedy = "pass mesh_id, because node names are unique only within a mesh"
 
     @reads
     async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
@@ -51,22 +52,33 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             NotFoundError: No node matches.
             ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
-        return await self._get_by_name(
-            name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
-        )
+        filters = {} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
+        return await self._get_by_name(name, load, **filters)
 
-    async def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
-        """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
+    async def put(self, entity: NodeT, *, by: Iterable[object] | None = None) -> NodeT:
+        """Insert a node, or update the node that has the same mesh and name, and return the stored node.
 
-        The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
-        `by=[Node.name]` matches a node in any mesh. At the isolation level `repeatable read`, concurrent calls can then
-        still add one name to different meshes.
+        An existing node keeps its id, so use `update` to rename a node or move it to another mesh. The repository
+        returned by `uow.repository` for a node class matches by id instead, if the object has an id.
 
-        A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears them.
+        Any number of processes may call this concurrently. The version is not checked, and an unchanged row is not
+        written. A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears
+        them.
+
+        Args:
+            entity: The node to insert or update.
+            by: The attributes to match on instead, such as `[Node.id]`. `[Node.name]` matches a node in any mesh. At
+                the isolation level `repeatable read`, concurrent calls can then still add one name to different meshes.
 
         Raises:
-            ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
+            AlreadyExistsError: No node has this mesh and name, but the node's id is already in use.
+            ConflictError: `by` is `[Node.name]`, and several stored nodes have the name.
+            MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
+        return (await self.put_many([entity], by=by))[0]
+
+    async def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
+        """Insert or update many nodes atomically, matching them by mesh and name like `put`, and return them."""
         listed = validation.many("entities", entities)
         with keeping_stored_labels(listed):
             return await self._put_by_id_or_name(listed, by)
@@ -78,7 +90,12 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         if len(by_id) == len(listed) or by is not None:
             return await super().put_many(listed, by=by)
         by_name = [node for node in listed if not _has_id(node)] if by_id else listed
-        await super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        try:
+            await super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        except AlreadyExistsError as error:
+            if error.constraint == "nodes_pkey":
+                error.args = (f"{error}; put() matches nodes by mesh and name, so use update() to rename or move one",)
+            raise
         if by_id:
             try:
                 await super().put_many(by_id)
@@ -150,15 +167,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
         listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-            is_paged=False,
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
         )
         return await self._list(listing, load, limit, for_update, offset=offset)
 
@@ -177,15 +186,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
         listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-            is_paged=False,
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
         )
         return next(iter(await self._list(listing, load, 1, for_update)), None)
 
@@ -224,16 +225,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
         return await self._page(listing, load, after, limit)
 
     @reads
@@ -250,16 +242,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         batch_size: int = 1000,
     ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
         return self._stream(listing, load, batch_size)
 
     @reads
@@ -274,18 +257,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        return await super().count(
-            *NodeListing(
-                self._model,
-                criteria,
-                order_by,
-                mesh_id=mesh_id,
-                status=status,
-                region_id=region_id,
-                name_contains=name_contains,
-                selector=selector,
-            ).criteria
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        return await super().count(*listing.criteria)
 
     @reads
     async def exists(self, *criteria: Criterion, selector: Selector | None = None) -> bool:

@@ -25,7 +25,9 @@ def _item(entry: ConfigEntry) -> Item:
 def _get_entry(storage: MeshStorage, key: str) -> ConfigEntry:
     entry = storage.runtime_config.find(key)
     if entry is None:
-        raise NotFoundError("ConfigEntry", key, message=f"there is no setting {key!r}; see `mesh-storage config list`")
+        raise NotFoundError(
+            "ConfigEntry", key, message=f"the setting {key!r} does not exist; see `mesh-storage config list`"
+        )
     return entry
 
 

@@ -96,14 +96,20 @@ def item_table(items: list[Item], columns: Columns | Callable[[list[Item]], Colu
     return table([*columns], rows)
 
 
-def all_pages(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
-    """Yield the items of all pages of a listing."""
+def iterate_pages(page: Callable[..., Page[T]], *arguments: Any, **options: Any) -> Iterator[Page[T]]:
+    """Yield each page of a listing."""
     after = None
     while True:
-        current = page(*arguments, after=after, limit=100)
-        yield from current.items
+        current = page(*arguments, **options, after=after)
+        yield current
         if (after := current.next) is None:
             return
+
+
+def iterate_items(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
+    """Yield the items of all pages of a listing."""
+    for current in iterate_pages(page, *arguments, limit=100):
+        yield from current.items
 
 
 def warn(options: argparse.Namespace, *warnings: str) -> None:

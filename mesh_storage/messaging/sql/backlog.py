@@ -54,7 +54,8 @@ _STORED: dict[State | None, tuple[str, ...]] = {
 # listing for all receivers does not join the messages, because Citus cannot join a distributed table to a subquery with
 # a LIMIT.
 def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
-    receiver, comparison, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
+    receiver = "d.receiver = :receiver AND " if of_one else ""
+    comparison, order = _ORDER[newest_first]
     parts = " UNION ALL ".join(
         f"""(
             SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {comparison} :seq

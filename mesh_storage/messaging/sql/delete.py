@@ -5,7 +5,7 @@ from __future__ import annotations
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 # This upsert is used to lock the matching rows of `mesh_delivery_lanes` until the commit. A row is missing only if
@@ -37,7 +37,7 @@ _ARE_LOCKED = "(SELECT count(*) FROM locks) >= 0"
 """An always-true condition that forces the server to take the locks in `_build_delete` first."""
 
 
-def _build_delete(sql: str, condition: str = "true") -> dict[bool, Statement]:
+def _build_delete(sql: str, condition: str = "true") -> StatementVariants:
     """Build a statement that deletes messages, in a single-server variant and a distributed variant.
 
     `sql` contains the statement's CTEs and final query. Both variants first lock the ordering groups
@@ -51,10 +51,10 @@ def _build_delete(sql: str, condition: str = "true") -> dict[bool, Statement]:
         {LOCK_IN_ORDER}
     """
     with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_DELETE_OUTCOMES}")
-    return {
-        False: statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {with_outcomes}"),
-        True: statement(f"WITH lanes AS ({_LANES}), {sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED)}"),
-    }
+    return StatementVariants(
+        single_server=statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {with_outcomes}"),
+        distributed=statement(f"WITH lanes AS ({_LANES}), {sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED)}"),
+    )
 
 
 _HEADS = "array_agg(receiver), array_agg(key), array_agg(seq) FROM heads"
@@ -162,7 +162,7 @@ their dead-lettered or expired deliveries.
 """
 
 
-def purge(condition: str) -> dict[bool, Statement]:
+def purge(condition: str) -> StatementVariants:
     """Return the single-server and distributed statements for deleting old messages without deliveries.
 
     Each statement starts its scan after a given `(timestamp, id)`. The result has the number of messages deleted, the
@@ -209,8 +209,10 @@ def purge(condition: str) -> dict[bool, Statement]:
         )
         {counts}
     """
-    forms = {False: one_server, True: distributed}
-    return {form: Statement(sql, timestamp="bigint", id="text") for form, sql in forms.items()}
+    return StatementVariants(
+        single_server=Statement(one_server, timestamp="bigint", id="text"),
+        distributed=Statement(distributed, timestamp="bigint", id="text"),
+    )
 
 
 PURGE = purge("timestamp < :before")

@@ -20,7 +20,7 @@ from mesh_storage.messaging.sql.claim import HAS_EXPIRED, first_of_each, message
 from mesh_storage.messaging.sql.common import not_by_index, statement
 from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, lease_rows
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Statement, StatementVariants
 
 
 def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:
@@ -124,9 +124,9 @@ def _find_abandoned(condition: str) -> Statement:
     )
 
 
-FIND_ABANDONED = {
+FIND_ABANDONED = StatementVariants(
     # OFFSET 0 stops the planner from turning the subquery into a join, which could scan all messages.
-    True: _find_abandoned("m.id = d.message_id OFFSET 0"),
-    False: _find_abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
-}
+    single_server=_find_abandoned("m.id = d.message_id OFFSET 0"),
+    distributed=_find_abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
+)
 """Selects orphaned, dead-lettered deliveries that block their ordering key."""

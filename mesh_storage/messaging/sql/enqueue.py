@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
 from mesh_storage.messaging.types import distinct_names
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 KEY_LENGTH = 255
@@ -185,11 +185,12 @@ def _send_each(*, keyed: bool) -> Statement:
     )
 
 
-SEND_EACH = {keyed: _send_each(keyed=keyed) for keyed in (False, True)}
-"""Stores and queues messages, each with a separate delay and expiry time, and returns a row for each new message.
+SEND_EACH = _send_each(keyed=False)
+"""Stores and queues messages, each with a separate delay and expiry time, and returns a row for each new message."""
+SEND_EACH_KEYED = _send_each(keyed=True)
+"""Like `SEND_EACH`, for messages with ordering keys.
 
-The dictionary key is True if the messages have ordering keys. Each ordering group may then occur only once, and each
-row ends with the ordering key of the stored delivery.
+Each ordering group may occur only once, and each row ends with the ordering key of the stored delivery.
 """
 
 
@@ -202,15 +203,15 @@ def _enqueue(oldest: str, stored: str) -> Statement:
 _UNQUEUED = """
     SELECT id, to_node FROM mesh_messages WHERE timestamp >= :since AND NOT queued ORDER BY timestamp, id LIMIT :limit
 """
-ENQUEUE = {
-    False: _enqueue(
+ENQUEUE = StatementVariants(
+    single_server=_enqueue(
         f"{_UNQUEUED} FOR UPDATE SKIP LOCKED",
         """
         UPDATE mesh_messages SET queued = true WHERE id = ANY(ARRAY(SELECT id FROM found))
         RETURNING id, to_node, timestamp
         """,
     ),
-    True: _enqueue(
+    distributed=_enqueue(
         _UNQUEUED,
         """
         UPDATE mesh_messages AS m SET queued = true FROM found
@@ -219,8 +220,8 @@ ENQUEUE = {
         RETURNING m.id, m.to_node, m.timestamp
         """,
     ),
-}
-"""Queues stored messages that have never been queued. The distributed variant (True) waits for locked messages instead
+)
+"""Queues stored messages that have never been queued. The distributed variant waits for locked messages instead
 of skipping them."""
 
 

@@ -18,6 +18,8 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 ByReceivers: TypeAlias = dict[bool, Statement]
 """The two variants of a statement, keyed by whether the statement handles several receivers."""
+ONE_RECEIVER = False
+SEVERAL_RECEIVERS = True
 
 _MIN_BACKOFF_S = 1
 _MAX_BACKOFF_S = 300

@@ -168,13 +168,13 @@ def check(arguments: Mapping[str, Any], of: str = "url") -> None:
     for name, value in arguments.items():
         if "\0" in str(value) or any("\ud800" <= character <= "\udfff" for character in str(value)):
             raise ConfigurationError(
-                f"invalid setting '{_get_setting_name(name, of)}': it contains NUL or is not valid text"
+                f"invalid setting '{_name_setting(name, of)}': it contains NUL or is not valid text"
             )
     # A host that starts with "@" is an abstract Unix-domain socket.
     hosts = str(arguments.get("host", "")).split(",")
     if any(_NO_HOST.search(host) for host in hosts if not host.startswith("/")):
         raise ConfigurationError(
-            f"invalid setting '{_get_setting_name('host', of)}': it contains a space or quotation marks"
+            f"invalid setting '{_name_setting('host', of)}': it contains a space or quotation marks"
         )
     for name, wrong in {
         "host": any("@" in host[1:] or "://" in host for host in hosts),
@@ -182,7 +182,7 @@ def check(arguments: Mapping[str, Any], of: str = "url") -> None:
     }.items():
         if wrong:
             raise ConfigurationError(
-                f"invalid setting '{_get_setting_name(name, of)}': it contains part of a URL; percent-encode the password"
+                f"invalid setting '{_name_setting(name, of)}': it contains part of a URL; percent-encode the password"
             )
     if re.search(r"(^|[\s+])(-c|--)\+", str(arguments.get("options", ""))):
         raise ConfigurationError(
@@ -190,10 +190,10 @@ def check(arguments: Mapping[str, Any], of: str = "url") -> None:
         )
     if str(arguments.get("client_encoding", "UTF8")).upper().replace("-", "") not in ("UTF8", "UNICODE", "AUTO"):
         raise ConfigurationError(f"invalid setting '{of}': client_encoding is always UTF8; omit it")
-    _check_ports(arguments, _get_setting_name("port", of))
+    _check_ports(arguments, _name_setting("port", of))
     if arguments.get("sslmode", "prefer") not in SSL_MODES:
         raise ConfigurationError(
-            f"invalid setting '{_get_setting_name('sslmode', of)}': it must be one of {', '.join(SSL_MODES)}"
+            f"invalid setting '{_name_setting('sslmode', of)}': it must be one of {', '.join(SSL_MODES)}"
         )
 
 
@@ -208,7 +208,7 @@ def _check_ports(arguments: Mapping[str, Any], setting: str) -> None:
         raise ConfigurationError(f"invalid setting '{setting}': specify one port, or as many as there are hosts")
 
 
-def _get_setting_name(name: str, of: str) -> str:
+def _name_setting(name: str, of: str) -> str:
     """Return the setting name that an error about a libpq parameter should mention.
 
     If the value came from a setting other than `url`, such as `replica_url`, the name of that setting is returned.

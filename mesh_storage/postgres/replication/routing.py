@@ -18,6 +18,7 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.util.backoff import Backoff
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import DAY_S, Duration, check_seconds
+from mesh_storage.util.flags import flag_error
 
 Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreign", "unverified", "failed"]
 """The reason why a read was served by the primary instead of a replica. See docs/replicas.md for each value."""
@@ -81,9 +82,7 @@ class ReplicaRequirements:
 
     def check(self, options: TransactionOptions) -> None:
         if not isinstance(self._replica, bool):
-            raise InvalidInputError(
-                f"replica must be True or False, not {type(self._replica).__name__}", field="replica"
-            )
+            raise flag_error("replica", self._replica)
         for name, value in (("after", self._after), ("max_lag", self._max_lag)):
             if value is not None and not self._replica:
                 raise InvalidInputError(f"{name} requires replica=True", field=name)
@@ -166,8 +165,8 @@ class FailedWait:
 
     def note(self, seconds: float) -> None:
         if not self.would_time_out(seconds):
-            self._seconds = seconds
             self._until = now() + _FAILED_WAIT_TTL_S
+            self._seconds = seconds
 
     def would_time_out(self, seconds: float) -> bool:
         return seconds <= self._seconds and now() < self._until

@@ -7,6 +7,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.postgres.transaction.fence import Fence
+from mesh_storage.util.flags import flag_error
 
 Isolation = Literal["read committed", "repeatable read", "serializable"]
 """The isolation levels (PostgreSQL manual, 13.2)."""
@@ -41,9 +42,7 @@ class TransactionOptions(NamedTuple):
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):
-            raise InvalidInputError(
-                f"read_only must be True or False, not {type(self.read_only).__name__}", field="read_only"
-            )
+            raise flag_error("read_only", self.read_only)
         if self.isolation not in _ISOLATIONS:
             raise InvalidInputError(
                 "isolation must be 'read committed', 'repeatable read' or 'serializable'", field="isolation"
@@ -51,9 +50,7 @@ class TransactionOptions(NamedTuple):
         if self.durability not in ("strict", "relaxed"):
             raise InvalidInputError("durability must be 'strict' or 'relaxed'", field="durability")
         if not isinstance(self.position, bool):
-            raise InvalidInputError(
-                f"position must be True or False, not {type(self.position).__name__}", field="position"
-            )
+            raise flag_error("position", self.position)
         if self.fence is not None and self.read_only:
             raise InvalidInputError(
                 "lease cannot be combined with read_only=True, because a lease only fences writes", field="lease"
@@ -79,14 +76,18 @@ class TransactionOptions(NamedTuple):
         return self.isolation in ("repeatable read", "serializable")
 
 
+def _build_begin(level: Isolation | None, *, read_only: bool) -> tuple[bytes, ...]:
+    return (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{' READ ONLY' * read_only}".encode(),)
+
+
 DEFAULT_OPTIONS = {False: TransactionOptions(), True: TransactionOptions(read_only=True)}
 """The default options that most units of work use, keyed by `read_only`."""
 BEGIN: dict[tuple[Isolation | None, bool], tuple[bytes, ...]] = {
-    (level, read_only): (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{' READ ONLY' * read_only}".encode(),)
-    for level in _ISOLATIONS
-    for read_only in (False, True)
+    (level, read_only): _build_begin(level, read_only=read_only) for level in _ISOLATIONS for read_only in (False, True)
 }
 """BEGIN statements, keyed by isolation level and `read_only`."""
+BEGIN_READ_WRITE = _build_begin(None, read_only=False)
+BEGIN_READ_ONLY = _build_begin(None, read_only=True)
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL for a commit, keyed by durability."""
 NOTICES = b"SET LOCAL client_min_messages = notice"

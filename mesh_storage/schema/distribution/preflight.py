@@ -30,8 +30,8 @@ _REFUSED = """
         'SELECT ' || length(set_config('role', name, true) || set_config('citus.node_connection_timeout', '5s', true))
     ) WHERE NOT success GROUP BY 1 ORDER BY 1
 """
-# Maps each error message template to a query. The query's result rows are formatted into the template. `_list_obstacles` fills
-# in the placeholders of the queries.
+# Maps each error message template to a query. The query's result rows are formatted into the template.
+# `_list_obstacles` fills in the placeholders of the queries.
 _ROLE_CHECKS = {
     "{0} owns {1}: run distribute as {0}": """
         SELECT pg_get_userbyid(relowner), string_agg(oid::regclass::text, ', ' ORDER BY relname) FROM pg_class

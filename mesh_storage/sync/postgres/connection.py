@@ -32,7 +32,7 @@ from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.postgres.transaction.options import BEGIN
+from mesh_storage.postgres.transaction.options import BEGIN_READ_WRITE
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
 from mesh_storage.sync.concurrency import call_back, call_sqlalchemy
 from mesh_storage.sync.postgres.deadline_connection import ABORTED, ACTIVE, IDLE, DeadlineConnection
@@ -171,7 +171,7 @@ class ServerConnection(DeadlineConnection):
             listeners = self._listeners.current()
             if listeners.on_statement or has_own_listeners:
                 # A listener's SQL must share a transaction with the statement, or SET LOCAL would have no effect.
-                begin = b"; ".join(before if _begins(before) else BEGIN[None, False])
+                begin = b"; ".join(before if _begins(before) else BEGIN_READ_WRITE)
                 send = partial(self._run_announced, before)
                 self.is_withheld = True
                 return call_sqlalchemy(self.events.execute, begin, listeners, statement, parameters, send)

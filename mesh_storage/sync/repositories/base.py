@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
 from mesh_storage.errors import NotFoundError
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row, Statement, StatementVariants
 from mesh_storage.sync.postgres.shards import is_single_server
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables import validation
@@ -85,6 +85,9 @@ class Repository(Generic[M]):
 
     def _is_single_server(self) -> bool:
         return is_single_server(self._transaction)
+
+    def _choose_variant(self, variants: StatementVariants) -> Statement:
+        return variants.single_server if is_single_server(self._transaction) else variants.distributed
 
 
 class KeyedRepository(Repository[M]):

@@ -34,12 +34,13 @@ class ChangeReader:
 
         The rows are None if the batch has `limit` or more changes.
         """
+        is_first = since is None
         while True:
             query = self._query or self._look_up(transaction)
-            rows = transaction.fetch_all(query.whole[since is None], self._parameters(since, limit))
+            rows = transaction.fetch_all(query.whole[is_first], self._parameters(since, limit))
             now, number, changed = query.read(rows, since)
             if number is not None:
-                self.visible.begin_batch(is_secured=query.is_secured(rows), is_first=since is None)
+                self.visible.begin_batch(is_secured=query.is_secured(rows), is_first=is_first)
                 self.visible.check(query, changed)
                 return query, now, changed if limit is None or number < limit else None
             self._query = None
@@ -55,7 +56,8 @@ class ChangeReader:
 
         (row,) = transaction.fetch_all(CURSOR)
         now = cursor_of(row, since)
-        transaction.stream(query.streamed[since is None], self._parameters(since, None), take, PART_SIZE)
+        is_first = since is None
+        transaction.stream(query.streamed[is_first], self._parameters(since, None), take, PART_SIZE)
         return query, now
 
     def forget(self) -> bool:

@@ -532,11 +532,12 @@ class DeliveryQueue(KeyedRepository[Message]):
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         claims = sorted(claims)
         if self._is_single_server():
-            return self._transaction.fetch_all(forms[True], settle_sql.claim_arrays(claims) | parameters)
+            statement = forms[settle_sql.SEVERAL_RECEIVERS]
+            return self._transaction.fetch_all(statement, settle_sql.claim_arrays(claims) | parameters)
         rows: list[Row] = []
         for receiver, group in groupby(claims, itemgetter(0)):
             rows += self._transaction.fetch_all(
-                forms[False], settle_sql.claim_arrays([*group]) | parameters | {"receiver": receiver}
+                forms[settle_sql.ONE_RECEIVER], settle_sql.claim_arrays([*group]) | parameters | {"receiver": receiver}
             )
         return rows
 
@@ -626,10 +627,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         def fetch(position: Position | None, number: int) -> list[Row]:
             name, seq = ("", begin) if position is None else position
             listed: list[Row] = []
-            statement = forms[False]
+            omits_orphans = False
             while (remaining := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": remaining}
-                rows = self._with_messages(statement, parameters)
+                rows = self._with_messages(forms[omits_orphans], parameters)
                 listed += filter(claim_sql.has_message, rows)
                 if len(rows) < remaining:
                     break
@@ -638,7 +639,7 @@ class DeliveryQueue(KeyedRepository[Message]):
                 # deliveries may follow, so let the server filter them out from now on. A distributed database does not
                 # support that filter.
                 if len(listed) < number:
-                    statement = forms[self._is_single_server()]
+                    omits_orphans = self._is_single_server()
             return listed
 
         return Paginator(fetch, lambda rows: map(read, rows), backlog_sql.place, (str, int))

@@ -118,7 +118,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
         }
         statement = sql.STALE
         if validation.flag("existing", existing):
-            statement = sql.STALE_EXISTING[not self._is_single_server()]
+            statement = self._choose_variant(sql.STALE_EXISTING)
         return self._fetch_all(statement, **parameters)
 
     @autocommits
@@ -140,7 +140,8 @@ class NodeStateRepository(EntryRepository[NodeState]):
             "older_than": check_duration("older_than", older_than, _MAX_AGE_S, shortest=0),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return self._fetch_all(sql.MARK_LOST[not self._is_single_server()], **parameters)
+        statement = self._choose_variant(sql.MARK_LOST)
+        return self._fetch_all(statement, **parameters)
 
     @property
     def _select_many(self) -> Statement:

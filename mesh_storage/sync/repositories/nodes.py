@@ -12,7 +12,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from mesh_storage.changefeed.types import AGGREGATES
-from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
@@ -39,6 +39,7 @@ class NodeRepository(ModelRepository[NodeT]):
 
     _model: ModelInfo[Any] = NODES
     _prefers_id = False
+    _ambiguous_name_remedy = "pass mesh_id, because node names are unique only within a mesh"
 
     @reads
     def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
@@ -53,22 +54,33 @@ class NodeRepository(ModelRepository[NodeT]):
             NotFoundError: No node matches.
             ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
-        return self._get_by_name(
-            name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
-        )
+        filters = {} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
+        return self._get_by_name(name, load, **filters)
 
-    def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
-        """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
+    def put(self, entity: NodeT, *, by: Iterable[object] | None = None) -> NodeT:
+        """Insert a node, or update the node that has the same mesh and name, and return the stored node.
 
-        The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
-        `by=[Node.name]` matches a node in any mesh. At the isolation level `repeatable read`, concurrent calls can then
-        still add one name to different meshes.
+        An existing node keeps its id, so use `update` to rename a node or move it to another mesh. The repository
+        returned by `uow.repository` for a node class matches by id instead, if the object has an id.
 
-        A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears them.
+        Any number of processes may call this concurrently. The version is not checked, and an unchanged row is not
+        written. A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears
+        them.
+
+        Args:
+            entity: The node to insert or update.
+            by: The attributes to match on instead, such as `[Node.id]`. `[Node.name]` matches a node in any mesh. At
+                the isolation level `repeatable read`, concurrent calls can then still add one name to different meshes.
 
         Raises:
-            ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
+            AlreadyExistsError: No node has this mesh and name, but the node's id is already in use.
+            ConflictError: `by` is `[Node.name]`, and several stored nodes have the name.
+            MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
+        return (self.put_many([entity], by=by))[0]
+
+    def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
+        """Insert or update many nodes atomically, matching them by mesh and name like `put`, and return them."""
         listed = validation.many("entities", entities)
         with keeping_stored_labels(listed):
             return self._put_by_id_or_name(listed, by)
@@ -78,7 +90,12 @@ class NodeRepository(ModelRepository[NodeT]):
         if len(by_id) == len(listed) or by is not None:
             return super().put_many(listed, by=by)
         by_name = [node for node in listed if not _has_id(node)] if by_id else listed
-        super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        try:
+            super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        except AlreadyExistsError as error:
+            if error.constraint == "nodes_pkey":
+                error.args = (f"{error}; put() matches nodes by mesh and name, so use update() to rename or move one",)
+            raise
         if by_id:
             try:
                 super().put_many(by_id)
@@ -148,15 +165,7 @@ class NodeRepository(ModelRepository[NodeT]):
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
         listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-            is_paged=False,
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
         )
         return self._list(listing, load, limit, for_update, offset=offset)
 
@@ -175,15 +184,7 @@ class NodeRepository(ModelRepository[NodeT]):
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
         listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-            is_paged=False,
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
         )
         return next(iter(self._list(listing, load, 1, for_update)), None)
 
@@ -222,16 +223,7 @@ class NodeRepository(ModelRepository[NodeT]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
         return self._page(listing, load, after, limit)
 
     @reads
@@ -248,16 +240,7 @@ class NodeRepository(ModelRepository[NodeT]):
         batch_size: int = 1000,
     ) -> Generator[NodeT, None, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
         return self._stream(listing, load, batch_size)
 
     @reads
@@ -272,18 +255,8 @@ class NodeRepository(ModelRepository[NodeT]):
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        return super().count(
-            *NodeListing(
-                self._model,
-                criteria,
-                order_by,
-                mesh_id=mesh_id,
-                status=status,
-                region_id=region_id,
-                name_contains=name_contains,
-                selector=selector,
-            ).criteria
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        return super().count(*listing.criteria)
 
     @reads
     def exists(self, *criteria: Criterion, selector: Selector | None = None) -> bool:
