@@ -15,7 +15,7 @@ from mesh_storage.tables.sql import KeyValueStatements
 class AsyncEntryRepository(AsyncKeyedRepository[M]):
     """A repository of key-value entries."""
 
-    _statements: KeyValueStatements[M]
+    _statements: KeyValueStatements[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
 
     async def _put(self, key: str, value: object) -> M:
         entry = await self._put_by(self._statements.put, key, value)

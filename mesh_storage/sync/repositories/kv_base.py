@@ -17,7 +17,7 @@ from mesh_storage.tables.sql import KeyValueStatements
 class EntryRepository(KeyedRepository[M]):
     """A repository of key-value entries."""
 
-    _statements: KeyValueStatements[M]
+    _statements: KeyValueStatements[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
 
     def _put(self, key: str, value: object) -> M:
         entry = self._put_by(self._statements.put, key, value)

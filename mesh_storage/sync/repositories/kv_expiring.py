@@ -24,7 +24,7 @@ from mesh_storage.util.durations import Duration
 class ExpiringRepository(EntryRepository[M]):
     """A repository of entries that can expire. All methods ignore expired entries. Keys sort in code point order."""
 
-    _statements: ExpiringEntries[M]
+    _statements: ExpiringEntries[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
 
     @reads
     def page(self, prefix: str = "", *, after: str | None = None, limit: int = 100) -> Page[M]:
