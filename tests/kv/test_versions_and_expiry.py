@@ -38,7 +38,7 @@ def own(request: pytest.FixtureRequest, uow: UnitOfWork) -> Any:
 @pytest.fixture
 def value(own: Any) -> Value:
     """Return a function that builds a valid value for the repository: bytes for state, JSON for config."""
-    return (lambda number: b"%d" % number) if own._entries.model is StateEntry else (lambda number: number)
+    return (lambda number: b"%d" % number) if own._statements.model is StateEntry else (lambda number: number)
 
 
 def refused(uow: UnitOfWork, work: Callable[[], Any]) -> ConflictError:
@@ -171,7 +171,7 @@ def test_put_and_delete_with_if_version_require_matching_version(uow: UnitOfWork
 def test_expired_entry_is_treated_as_missing_by_reads_and_writes(uow: UnitOfWork, own: Any, value: Value) -> None:
     old, kept = own.put("a/1", value(1), ttl=DAY), own.put("a/2", value(2), ttl=DAY)
     assert own.get("a/1").expires_at == old.expires_at > old.updated_at + DAY - timedelta(seconds=1)
-    expire(uow, own._entries.table.name, "a/1")
+    expire(uow, own._statements.table.name, "a/1")
     assert own.find("a/1") is None
     with pytest.raises(NotFoundError):
         own.get("a/1")
