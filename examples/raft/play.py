@@ -45,8 +45,8 @@ class Play:
         self._kill("processes", self._leader)
         end = clock() + seconds
         await asyncio.gather(*(self._draw_until(end, queue) for queue in range(_CONCURRENT_CLIENTS)))
-        for each in servers:
-            each.cancel()
+        for server in servers:
+            server.cancel()
         await asyncio.wait(servers)
 
     async def _keep(self, port: int) -> None:
@@ -88,7 +88,8 @@ class Play:
     async def _draw(self, person: str) -> None:
         """Request a ticket for one person, retrying until a ticket is issued."""
         clock = asyncio.get_running_loop().time
-        asked_at, number = clock(), None
+        asked_at = clock()
+        number = None
         while number is None:
             with suppress(OSError):
                 number = await call(self._leader, "draw", person)

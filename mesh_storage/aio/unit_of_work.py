@@ -31,7 +31,7 @@ from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.model_info import M, ModelInfo, model_of
 from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ _REPOSITORIES: dict[type, type[AsyncModelRepository[Any]]] = {
 }
 
 
-def repository_class(model: Model[Any]) -> type[AsyncModelRepository[Any]]:
+def repository_class(model: ModelInfo[Any]) -> type[AsyncModelRepository[Any]]:
     """Return the class of the repository that `repository` returns for a model."""
     return _REPOSITORIES.get(model.mapper.base_mapper.class_, AsyncModelRepository)
 
@@ -141,7 +141,8 @@ class AsyncUnitOfWork:
         """
         if self._session is None:
             session = session_of(self._transaction)
-            session.is_exposed, self._session = True, for_caller(session)
+            self._session = for_caller(session)
+            session.is_exposed = True
         return self._session
 
     @property
@@ -196,7 +197,8 @@ class AsyncUnitOfWork:
 
     async def _commit_fenced(self) -> None:
         """Commit under a lease. If the lease was lost, raise a `ConflictError` that names the current holder."""
-        transaction, fence = self._transaction, self._transaction.options.fence
+        transaction = self._transaction
+        fence = transaction.options.fence
         assert fence is not None, "there is a lease"
         await transaction.prepare_commit()  # Flush first, so that flush errors are not mistaken for a lost lease.
         try:

@@ -138,8 +138,10 @@ class _Script:
         self._to_create = None if selection.to_create is None else [name.encode() for name in selection.to_create]
         self._to_refill = {name.encode(): target_name for name, target_name in selection.to_refill.items()}
         self._report = report
-        self._rows, self._loaded = selection.rows, 0
-        self._indexes, self._built = indexes, 0
+        self._rows = selection.rows
+        self._loaded = 0
+        self._indexes = indexes
+        self._built = 0
         self._entry: list[bytes] = []
         self._name = self._kind = b""
         """The name and type from the current entry's header. Both are empty in the preamble of the script."""
@@ -153,7 +155,8 @@ class _Script:
         for line in script:
             if header := _HEADER.match(line):
                 self._execute()
-                self._name, self._kind = header["name"], header["kind"]
+                self._name = header["name"]
+                self._kind = header["kind"]
                 self._entry.append(line)
             elif line.startswith(b"COPY ") and line.endswith(b" FROM stdin;\n"):
                 self._execute()
@@ -180,8 +183,10 @@ class _Script:
         return False
 
     def _execute(self) -> None:
-        entry, kind = b"".join(self._entry), self._kind
-        self._entry, self._kind = [], b""
+        entry = b"".join(self._entry)
+        kind = self._kind
+        self._entry = []
+        self._kind = b""
         if not entry or (kind and not self._creates(entry)):
             return
         if kind == b"FK CONSTRAINT":
@@ -203,7 +208,7 @@ class _Script:
                 name = _CONSTRAINT.search(entry)
                 if error.sqlstate not in _NO_TABLE or name is None:
                     raise
-                missing.append(_unquoted(name[1]))
+                missing.append(_unquote(name[1]))
             self._note_built()
         if missing:
             logger.warning(
@@ -245,8 +250,8 @@ class _Script:
         if header is None:
             raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
         table = header[1]
-        namespace, name = map(_unquoted, _PART_OF_NAME.findall(table))
-        columns = self.columns[namespace, name] = [_unquoted(each) for each in _NAME.findall(header[2])]
+        namespace, name = map(_unquote, _PART_OF_NAME.findall(table))
+        columns = self.columns[namespace, name] = [_unquote(identifier) for identifier in _NAME.findall(header[2])]
         blocks = _blocks_of_rows(script)
         if table in self._to_refill:
             target_name = self._to_refill[table]
@@ -258,7 +263,7 @@ class _Script:
             return
         cursor = self._connection.cursor()
         with (
-            overwriting.fitting(table.decode()),
+            overwriting.redact_data_errors(table.decode()),
             translate_missing_prerequisites(),
             cursor,
             cursor.copy(statement) as copy,
@@ -278,7 +283,8 @@ def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
 
     No row can equal the marker, because COPY escapes backslashes.
     """
-    rows, size = list[bytes](), 0
+    rows = list[bytes]()
+    size = 0
     for row in script:
         if row == b"\\.\n":
             yield rows, size
@@ -286,10 +292,11 @@ def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
         rows.append(row)
         if (size := size + len(row)) > _BLOCK:
             yield rows, size
-            rows, size = list[bytes](), 0
+            rows = list[bytes]()
+            size = 0
     raise InvalidInputError("the rows of the backup end prematurely", field="path")
 
 
-def _unquoted(name: bytes) -> str:
+def _unquote(name: bytes) -> str:
     text = name.decode()
     return text[1:-1].replace('""', '"') if text.startswith('"') else text

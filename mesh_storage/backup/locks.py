@@ -66,7 +66,8 @@ def take(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) 
     # An ACCESS SHARE lock conflicts only with ACCESS EXCLUSIVE. The gate sessions request ACCESS EXCLUSIVE, so they
     # have to wait for this lock. Units of work are not blocked by this lock.
     _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
-    order, contended_attempts = [*tables], 0
+    order = [*tables]
+    contended_attempts = 0
     while (busy_table := _try(connection, order, end)) is not None:
         if time.monotonic() > end:
             table = busy_table.removeprefix("ONLY ")
@@ -107,12 +108,12 @@ def _try(connection: Driver, order: Sequence[str], end: float) -> str | None:
 
 def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
     """Lock all tables without waiting. Return the first table that could not be locked, or None on success."""
-    each = None
+    table = None
     with suppress(*IN_USE), connection.transaction():
-        for each in tables:
-            _lock(connection, each, _EXCLUSIVE, 0)
+        for table in tables:
+            _lock(connection, table, _EXCLUSIVE, 0)
         return None
-    return each
+    return table
 
 
 def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:

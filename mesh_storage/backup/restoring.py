@@ -20,7 +20,7 @@ from mesh_storage.backup import (
     overwriting,
     table_prerequisites,
 )
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_flag, check_jobs, checked_path, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_path, checked_report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
@@ -31,6 +31,7 @@ from mesh_storage.schema.migrations import compatibility, runner
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import require_session
+from mesh_storage.tables import validation
 
 logger = logging.getLogger("mesh_storage")
 
@@ -85,9 +86,10 @@ def restore(
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The database cannot be reached, or its disk is full.
     """
-    source, report = checked_path(path), checked_report(progress)
+    source = checked_path(path)
+    report = checked_report(progress)
     check_jobs(jobs)
-    check_flag("overwrite", overwrite)
+    validation.flag("overwrite", overwrite)
     manifest = read_checked(source, report)
     require_session(server)
     restore_checked(server, manifest, source, report, overwrite=overwrite, jobs=jobs)
@@ -119,13 +121,13 @@ def restore_checked(
 ) -> None:
     if not overwrite:  # Fail early on non-empty tables, before taking locks that block other sessions.
         with catalog.transaction(server) as (_, connection):
-            overwriting.check(_existing(connection, manifest), overwrite=False)
+            overwriting.check(_inspect_target(connection, manifest), overwrite=False)
     with runner.migration_lock(server.connect), catalog.transaction(server) as (session, connection):
         distribution.check_on_one_server(connection)
         tools = client_tools.find(max(manifest.tool_major, client_tools.server_major(connection)))
-        overwriting.lock(_existing(connection, manifest), server.connect)
+        overwriting.lock(_inspect_target(connection, manifest), server.connect)
         # Look up the tables again, now that no other session can change them.
-        existing = _existing(connection, manifest)
+        existing = _inspect_target(connection, manifest)
         if existing.location.namespace != manifest.namespace:
             raise ConfigurationError(
                 f"the tables of the backup are in schema {manifest.namespace}, but the connection selects "
@@ -147,7 +149,7 @@ def restore_checked(
         existing = replace(existing, location=location)
         selection = _select(existing, manifest)
         rows(connection, _PARALLEL, jobs=jobs)
-        with overwriting.filling(existing, foreign_keys, report):
+        with overwriting.prepare_for_load(existing, foreign_keys, report):
             loaded = archive.load(connection, tools.directory / "pg_restore", source / DUMP, selection, report)
         loaded.add_foreign_keys()
         _complete(session, existing, manifest)
@@ -159,7 +161,7 @@ def restore_checked(
         schema.upgrade_server(server)
 
 
-def _existing(connection: Driver, manifest: Manifest) -> overwriting.Existing:
+def _inspect_target(connection: Driver, manifest: Manifest) -> overwriting.Existing:
     other_tables = app_tables.existing(connection, manifest) | newer_tables.existing(connection, manifest)
     return overwriting.Existing(connection, catalog.locate(connection), other_tables)
 
@@ -171,7 +173,8 @@ def _version_table(manifest: Manifest) -> str:
 
 def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selection:
     """Select the archive entries to restore, and create the prerequisites of the tables that do not exist yet."""
-    connection, version_table = existing.connection, _version_table(manifest)
+    connection = existing.connection
+    version_table = _version_table(manifest)
     target_names = {table: table for table in existing.location.tables}
     if target_names:
         target_names[version_table] = table_names.VERSION_TABLE
@@ -184,7 +187,7 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
         )
     to_refill = {name: (name[0], target_names[table]) for table, name in manifest.ours.items() if table in target_names}
     to_refill |= {name: name for name in existing.app_owned}
-    sequences = [each.name for each in manifest.own.sequences] if manifest.own else []
+    sequences = [sequence.name for sequence in manifest.own.sequences] if manifest.own else []
     new_sequences = [name for name in sequences if not oid_of(connection, quoted(*name))]
     to_create = [name for name in (*manifest.ours.values(), *manifest.own_tables.values()) if name not in to_refill]
     if to_create or new_sequences:
@@ -205,7 +208,8 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
 
 def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, manifest: Manifest) -> None:
     """Check the loaded rows against the manifest, then update the sequences, change log, schema and statistics."""
-    connection, location = existing.connection, existing.location
+    connection = existing.connection
+    location = existing.location
     library_tables = {table: name for table, name in manifest.ours.items() if table != _version_table(manifest)}
     counted = library_tables | manifest.own_tables
     version_table = quoted(

@@ -17,7 +17,6 @@ from mesh_storage.backup.arguments import (
     JOBS,
     Progress,
     Report,
-    check_flag,
     check_jobs,
     checked_path,
     checked_report,
@@ -90,10 +89,11 @@ def backup(
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The disk is full, or the database cannot be reached.
     """
-    target, report = checked_path(path), checked_report(progress)
+    target = checked_path(path)
+    report = checked_report(progress)
     named = [validation.text("tables", name) for name in validation.many("tables", tables)]
     check_jobs(jobs)
-    check_flag("verify", verify)
+    validation.flag("verify", verify)
     if os.path.lexists(target):
         raise _already_exists(target)
     # Choose the directory's name before creating the directory. The `finally` block can then remove the directory, no
@@ -132,7 +132,8 @@ def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) 
 
 
 def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
-    major, version = client_tools.server_major(connection), client_tools.server_version(connection)
+    major = client_tools.server_major(connection)
+    version = client_tools.server_version(connection)
     suitable = client_tools.suitable(major, server=version, tls=bool(connection.pgconn.ssl_in_use))
     environment, public = client_tools.same_server(connection)
     location, service = _find_tables(connection, named)
@@ -144,10 +145,8 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
         execute(connection, f"LOCK TABLE {listed} IN ACCESS SHARE MODE")
         location, service = _find_tables(connection, named)
         oids = {**location.tables, **service.oids}
-        snapshot, lock_timeout = (
-            value(connection, "SELECT pg_export_snapshot()"),
-            value(connection, "SHOW lock_timeout"),
-        )
+        snapshot = value(connection, "SELECT pg_export_snapshot()")
+        lock_timeout = value(connection, "SHOW lock_timeout")
         common = [f"--dbname={public}", "--no-password", f"--lock-wait-timeout={lock_timeout}"]
         common += [f"--snapshot={snapshot}", "--no-owner", "--no-privileges", "--no-tablespaces"]
         common += ["--no-publications", "--no-security-labels"]
@@ -157,7 +156,7 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
             with client_tools.output(command, path=directory, environment=environment) as output:
                 return output.read()
 
-        selecting = _selecting(connection, location, service)
+        selecting = _build_selection_options(connection, location, service)
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
         manifest = catalog.describe(connection, location, _names(location, service), [*oids.values()], tools.version)
         if named:
@@ -167,7 +166,8 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
         app_tables.warn_about_omitted_tables(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]
-        copied, total = catalog.copied(connection, oids, manifest.rows), sum(manifest.rows.values())
+        copied = catalog.copied(connection, oids, manifest.rows)
+        total = sum(manifest.rows.values())
         client_tools.run(
             [tools.directory / "pg_dump", *common, *selecting, *output],
             environment=environment,
@@ -187,7 +187,7 @@ def _find_tables(connection: Driver, named: Sequence[str]) -> tuple[Location, Ap
     return newer_tables.include(connection, location, service.oids.values()), service
 
 
-def _selecting(connection: Driver, location: Location, service: AppTables) -> list[str]:
+def _build_selection_options(connection: Driver, location: Location, service: AppTables) -> list[str]:
     """Return the pg_dump options that select the tables and the sequence definitions, without sequence values."""
     sequences = [quoted(*name) for name in service.needed.sequences]
     tables = [quoted(*name) for name in _names(location, service).values()]

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
-    Batch,
+    BatchStatement,
     Binding,
     Operation,
     encode_valid,
@@ -14,10 +14,10 @@ from mesh_storage.batching.operation import (
 )
 from mesh_storage.errors import ConflictError
 from mesh_storage.messaging.sql import store as store_sql
-from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, SEND_EACH
+from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, SEND_EACH, SEND_EACH_KEYED
 from mesh_storage.messaging.types import check_times
 from mesh_storage.models import Message
-from mesh_storage.models.undo_log import UndoLog, mark_written
+from mesh_storage.models.object_rollback import UndoLog, mark_written
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
@@ -27,7 +27,8 @@ Item = tuple[Message, timedelta | None, timedelta | None, str | None]
 """The message, and its validated delay, time until expiry and ordering key."""
 
 _PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")
-_CONTENT, _KEY = _PARAMETERS.index("content"), _PARAMETERS.index("key")
+_CONTENT = _PARAMETERS.index("content")
+_KEY = _PARAMETERS.index("key")
 
 
 class _Insert(Operation):
@@ -36,18 +37,20 @@ class _Insert(Operation):
     writes = is_sharded = True
 
     def __init__(self, name: str, statement: Statement, *, is_keyed: bool = False) -> None:
-        self.name, self._statement, self._is_keyed = name, statement, is_keyed
+        self.name = name
+        self._statement = statement
+        self._is_keyed = is_keyed
 
-    def batch(self, items: list[Item]) -> Batch | None:
+    def batch(self, items: list[Item]) -> BatchStatement | None:
         by_id: dict[str, Row] = {}
         ids: list[str | None] = []
-        for position, each in enumerate(encode_valid(items, _encode)):
+        for position, encoded_item in enumerate(encode_valid(items, _encode)):
             # Sends with different ordering keys can have the same id.
-            if each is None or len(each[_CONTENT]) > MAX_VALUE_SIZE or each[0] in by_id:
+            if encoded_item is None or len(encoded_item[_CONTENT]) > MAX_VALUE_SIZE or encoded_item[0] in by_id:
                 ids.append(None)
             else:
-                ids.append(each[0])
-                by_id[each[0]] = (*each, position)
+                ids.append(encoded_item[0])
+                by_id[encoded_item[0]] = (*encoded_item, position)
         if not by_id:
             return None
 
@@ -56,7 +59,7 @@ class _Insert(Operation):
                 raise ConflictError("a deleted message left a delivery with another key")
             return [*map({row[0]: row for row in rows}.get, ids)]
 
-        return Batch(self._statement, sorted_columns(_PARAMETERS, [*by_id.values()]), split, self._is_keyed)
+        return BatchStatement(self._statement, sorted_columns(_PARAMETERS, [*by_id.values()]), split, self._is_keyed)
 
     def result(self, item: Item, row: Row) -> Message:
         message = item[0]
@@ -68,7 +71,7 @@ class _Insert(Operation):
         receiver = vars(item[0]).get("to_node")
         return shard_map.receivers.find(receiver) if isinstance(receiver, str) else None
 
-    def convert_for_worker(self, batch: Batch) -> Batch:
+    def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         count = 0 if self is _STORE else max(batch.parameters["position"]) + 1
         return batch.on_worker(worker_calls.SEND, "to_node")._replace(delivery_numbers=count)
 
@@ -79,8 +82,8 @@ def _encode(items: list[Item]) -> list[Row]:
 
 
 _STORE = _Insert("messages.store", store_sql.STORE_EACH)
-_SEND = _Insert("messages.send", SEND_EACH[False])
-_SEND_KEYED = _Insert("messages.send", SEND_EACH[True], is_keyed=True)
+_SEND = _Insert("messages.send", SEND_EACH)
+_SEND_KEYED = _Insert("messages.send", SEND_EACH_KEYED, is_keyed=True)
 
 
 def bind_store(message: object) -> Binding:

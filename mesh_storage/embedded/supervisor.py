@@ -62,7 +62,7 @@ _TEMPORARY_PARAMETERS = [
 ]
 
 
-class Users:
+class Clients:
     """The client connections to the control socket."""
 
     def __init__(self, is_running: Callable[[], bool]) -> None:
@@ -137,11 +137,13 @@ class Supervisor:
     """Manages a server, its clients and its files. If run as root, `account` is the server's uid and gid."""
 
     def __init__(self, home: str, sockets: str, programs: str, account: list[int], *, temporary: bool) -> None:
-        self._home, self._sockets, self._programs = Path(home), Path(sockets), Path(programs)
+        self._home = Path(home)
+        self._sockets = Path(sockets)
+        self._programs = Path(programs)
         self._data = self._home / "data"
         self._account = account
         self._temporary = temporary
-        self._users = Users(self._is_running)
+        self._users = Clients(self._is_running)
         self._server: subprocess.Popen[bytes] | None = None
         self._complaint = ""
         self._listen()

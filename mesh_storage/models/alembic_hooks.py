@@ -106,8 +106,10 @@ def nested_in(environment: Any) -> Generator[None]:
 
 def _serialize_environments(alembic: Any) -> None:
     """Patch Alembic so that only one thread at a time is inside an environment. The lock is reentrant."""
-    environment, lock = alembic.EnvironmentContext, _ENVIRONMENT_LOCK
-    enter, leave = environment.__enter__, environment.__exit__
+    environment = alembic.EnvironmentContext
+    lock = _ENVIRONMENT_LOCK
+    enter = environment.__enter__
+    leave = environment.__exit__
 
     def wait_and_enter(context: Any) -> Any:
         lock.acquire()
@@ -121,7 +123,8 @@ def _serialize_environments(alembic: Any) -> None:
             with suppress(RuntimeError):
                 lock.release()
 
-    environment.__enter__, environment.__exit__ = wait_and_enter, exit_and_unlock
+    environment.__enter__ = wait_and_enter
+    environment.__exit__ = exit_and_unlock
 
 
 def _check_names(context: Any) -> None:
@@ -137,7 +140,7 @@ def _check_names(context: Any) -> None:
 def _filter(connection: Any) -> Callable[..., bool]:
     listed = {"tables": TABLES, "routines": [f"{table}_log" for table in GO_TABLES]}
     query = _IGNORED_OBJECTS.format(
-        **{each: ", ".join(f"'{name}'" for name in names) for each, names in listed.items()}
+        **{listed_kind: ", ".join(f"'{name}'" for name in names) for listed_kind, names in listed.items()}
     )
     ignored = {(schema, name) for schema, name in connection.exec_driver_sql(query)}
     default = connection.dialect.default_schema_name

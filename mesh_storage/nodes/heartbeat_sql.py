@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
-from mesh_storage.models.column_types import in_python
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.models.column_types import clamp_timestamp_sql
+from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
@@ -29,7 +29,7 @@ MERGE_ROWS = ValuesInsert(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
 
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
 _IS_STALE = "s.updated_at < now() - :older_than"
-_TIME = in_python("s.updated_at")
+_TIME = clamp_timestamp_sql("s.updated_at")
 # A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
 # under a name that several nodes have belongs to no node. OFFSET 0 prevents an anti-join, for which the planner
 # would expect one row and then choose quadratic joins.
@@ -73,11 +73,13 @@ def _stale(source: str, condition: str) -> Statement:
 _STALE_STATES = f"(SELECT * FROM mesh_node_state AS s WHERE {_IS_STALE} OFFSET 0)"
 STALE = _stale("mesh_node_state", "true")
 """Selects stale node states, least recently updated first, starting after a given sort key."""
-STALE_EXISTING = {False: _stale("mesh_node_state", _LATEST_OF_NODE), True: _stale(_STALE_STATES, _OF_NODE)}
-"""Variants of `STALE` that include only existing nodes. The key is True for a distributed database."""
+STALE_EXISTING = StatementVariants(
+    single_server=_stale("mesh_node_state", _LATEST_OF_NODE), distributed=_stale(_STALE_STATES, _OF_NODE)
+)
+"""Variants of `STALE` that include only existing nodes."""
 
 
-def behind(after: object) -> dict[str, object]:
+def resume_parameters(after: object) -> dict[str, object]:
     """Return the parameters that make `STALE` resume after the given node state, or start at the beginning."""
     if after is None:
         return {"time": MIN_TIME, "key": ""}
@@ -106,8 +108,8 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
 
 # On a single server, `MARK_LOST` skips locked rows. The transaction that holds such a lock is either recording a
 # heartbeat or marking the node as lost.
-MARK_LOST = {
-    False: _mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
-    True: _mark_lost(_STALE_STATES, _OF_NODE),
-}
-"""Marks stale nodes as lost and returns their states. The distributed variant (True) may wait for row locks."""
+MARK_LOST = StatementVariants(
+    single_server=_mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
+    distributed=_mark_lost(_STALE_STATES, _OF_NODE),
+)
+"""Marks stale nodes as lost and returns their states. The distributed variant may wait for row locks."""

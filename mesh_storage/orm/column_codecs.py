@@ -71,13 +71,16 @@ NUMBER = internal("number")
 """The name of the row number column in the result of `numbered_rows`."""
 
 
-class Values:
+class ColumnCodec:
     """Validates and encodes the values of one column."""
 
     def __init__(self, field: str, column: sa.Column[Any], ours: validation.Check | None = None) -> None:
         """Create a codec. `field` is the name used in errors, and `ours` is the validator for a library column."""
-        self._column, kind = column, column.type
-        self.field, self._kind, self._stored = field, kind.dialect_impl(dialect()), stored_type(kind)
+        self._column = column
+        kind = column.type
+        self.field = field
+        self._kind = kind.dialect_impl(dialect())
+        self._stored = stored_type(kind)
         plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _SENT_UNCHANGED)
         # Let the server infer the type of an enum parameter, as a Session does. A migration may have created the column
         # as varchar.
@@ -108,7 +111,8 @@ class Values:
         parameter = sa.bindparam(name, values, type_=kind, required=values is None)
         if not self._is_inferred:
             return parameter
-        column, table = sa.column(self._column.name, self.sent_as), self._column.table
+        column = sa.column(self._column.name, self.sent_as)
+        table = self._column.table
         no_rows = sa.select(column).select_from(sa.table(table.name, schema=table.schema)).where(sa.false())
         return sa.func.coalesce(parameter, sa.func.array(no_rows.scalar_subquery()))
 
@@ -157,7 +161,8 @@ class Values:
             raise InvalidInputError(message, field=self.field) from error
 
     def _check_of_type(self) -> Callable[[Any], Any]:
-        field, kind = self.field, self._stored
+        field = self.field
+        kind = self._stored
         if isinstance(kind, sa.Integer):
             bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
             return validation.integer_check(field, -(2**bits), 2**bits - 1).one
@@ -167,7 +172,8 @@ class Values:
 
     def _check_other(self, value: Any) -> Any:
         """Reject values that the server would truncate or round, or that could not be read back."""
-        kind, scale = self._stored, getattr(self._stored, "scale", None)
+        kind = self._stored
+        scale = getattr(self._stored, "scale", None)
         if isinstance(value, (Json, Jsonb)):
             return jsonb.dumps(value.obj, self.field)
         validation.numeric_size(self.field, value)
@@ -217,7 +223,7 @@ def sendable(field: str, value: Any) -> Any:
     if isinstance(value, str):
         return validation.text(field, value, empty=True)
     if isinstance(value, list):
-        return [sendable(field, each) for each in validation.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+        return [sendable(field, item) for item in validation.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
     validation.numeric_size(field, value)
     return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
 
@@ -252,7 +258,7 @@ def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 
 def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any:
-    return next((by_type[each] for each in type(kind).__mro__ if each in by_type), None)
+    return next((by_type[base] for base in type(kind).__mro__ if base in by_type), None)
 
 
 @cache
@@ -263,7 +269,7 @@ def dialect() -> sa.Dialect:
     return postgres  # type: ignore[no-any-return]
 
 
-def numbered_rows(columns: Mapping[str, Values], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
+def numbered_rows(columns: Mapping[str, ColumnCodec], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
     """Return a table expression that unnests one array parameter per column, plus an array of row numbers.
 
     The SQL text is the same for any number of rows.

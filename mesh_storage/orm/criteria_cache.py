@@ -58,7 +58,10 @@ class _Compiled(Statement):
         self.sql = (_ARRAY.sub(lambda array: array_parameter(*array.groups()), sql) if of_arrays else sql).encode()
         self.tables |= {table}
         self.written = frozenset({table} if writes else ())
-        self.binary, self.writes, self.changes_versions, self.is_callers = binary, writes, writes, not of_arrays
+        self.binary = binary
+        self.writes = writes
+        self.changes_versions = writes
+        self.is_callers = not of_arrays
 
 
 _statement = lru_cache(_MAX_CACHED)(_Compiled)
@@ -87,9 +90,9 @@ class Query:
         self._expands = bool(compiled.post_compile_params or compiled.literal_execute_params)
         self.statement = _statement(str(compiled), **self._kind)
         self._processors = {
-            compiled.escaped_bind_names.get(name, name): _processor(each.type)
-            for each, name in compiled.bind_names.items()
-            if not each.required and not each.expanding
+            compiled.escaped_bind_names.get(name, name): _processor(parameter.type)
+            for parameter, name in compiled.bind_names.items()
+            if not parameter.required and not parameter.expanding
         }
 
     def bound(self, parameters: Parameters, form: Any = None) -> Bound:
@@ -103,11 +106,12 @@ class Query:
 
     @cached_property
     def _fixed(self) -> Parameters:
-        required = {name: None for each, name in self._compiled.bind_names.items() if each.required}
+        required = {name: None for parameter, name in self._compiled.bind_names.items() if parameter.required}
         return self._bound(required, None)[1]
 
     def _bound(self, parameters: Parameters, form: Any) -> Bound:
-        statement, processors = self.statement, self._processors
+        statement = self.statement
+        processors = self._processors
         values = self._compiled.construct_params(parameters, form and form.bindparams, not self._expands)
         if self._expands:  # Some parameters, such as a list of tuples, are expanded at execution time.
             expanded = self._compiled.construct_expanded_state(values)
@@ -148,8 +152,8 @@ class Expressions:
         order: Any = (
             order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
         )
-        self.order = [_element(order_field, each, "Node.name.desc()") for each in order]
-        self.criteria = [_element("criteria", each, "Node.port == 8443") for each in criteria]
+        self.order = [_element(order_field, term, "Node.name.desc()") for term in order]
+        self.criteria = [_element("criteria", criterion, "Node.port == 8443") for criterion in criteria]
         self.form = cache_key([*self.order, *self.criteria])
 
     def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
@@ -159,7 +163,7 @@ class Expressions:
         """
         if self.form is None:
             return make()
-        arrays = tuple(_is_uniform(each) for each in self.form.bindparams if each.expanding)
+        arrays = tuple(_is_uniform(parameter) for parameter in self.form.bindparams if parameter.expanding)
         return cached((purpose, len(self.order), self.form.key, arrays), make)
 
     def conditions(self, selected: sa.Select[Any]) -> list[Any]:
@@ -168,9 +172,9 @@ class Expressions:
         Raises:
             InvalidInputError: A criterion is not a boolean condition, or an expression refers to another table.
         """
-        for each in self.criteria:
-            is_empty = isinstance(each, sa.BooleanClauseList) and not len(each)
-            if is_empty or not isinstance(stored_type(each.type), (sa.Boolean, sa.types.NullType)):
+        for criterion in self.criteria:
+            is_empty = isinstance(criterion, sa.BooleanClauseList) and not len(criterion)
+            if is_empty or not isinstance(stored_type(criterion.type), (sa.Boolean, sa.types.NullType)):
                 raise InvalidInputError(
                     "criteria must be conditions such as Node.port == 8443, but one of them is empty or not boolean",
                     field="criteria",
@@ -184,7 +188,7 @@ class Expressions:
                 )
         # Put each criterion in parentheses. SQLAlchemy does not parse literal SQL, so it would not add parentheses
         # around a criterion that contains OR.
-        return [Grouping(with_arrays(each)) for each in self.criteria]
+        return [Grouping(with_arrays(criterion)) for criterion in self.criteria]
 
     def for_session(self, entities: sa.Select[Any]) -> list[Any]:
         """Validate the criteria as the fast path does, and return them as conditions for a Session query.
@@ -192,19 +196,21 @@ class Expressions:
         Raises the same errors as `conditions`.
         """
         self.kept(("checked", entities), lambda: bool(self.conditions(entities)))
-        criteria, parameters = self.criteria, self.form.bindparams if self.form else ()
-        for each in parameters:
-            _check_parameter(each)
-        if any(each.expanding for each in parameters):
+        criteria = self.criteria
+        parameters = self.form.bindparams if self.form else ()
+        for parameter in parameters:
+            _check_parameter(parameter)
+        if any(parameter.expanding for parameter in parameters):
             criteria = list(map(with_arrays, criteria))
         if any(map(_has_enum_member, parameters)):
             traverse: Any = visitors.replacement_traverse
-            criteria = [traverse(each, {}, _with_enum_values) for each in criteria]
+            criteria = [traverse(criterion, {}, _with_enum_values) for criterion in criteria]
         return list(map(Grouping, criteria))
 
 
 def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
-    value, kind = parameter.effective_value, parameter.type
+    value = parameter.effective_value
+    kind = parameter.type
     if issubclass(value.__class__, (list, tuple, dict)):
         check_nested_size([value], "criteria")
     if isinstance(kind, sa.DateTime) and kind.timezone and hasattr(value, "tzinfo"):
@@ -217,7 +223,7 @@ def _has_enum_member(parameter: Any) -> bool:
     """Return whether a parameter contains an enum member that psycopg would send by name instead of by value."""
     members = parameter.value if issubclass(parameter.value.__class__, list) else [parameter.value]
     kind = getattr(parameter.type, "item_type", parameter.type)
-    return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(each, Enum) for each in members)
+    return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(member, Enum) for member in members)
 
 
 def _with_enum_values(element: Any) -> Any:
@@ -276,5 +282,6 @@ def _list_as_array(element: Any) -> Any:
         return None
     is_text = isinstance(kind, sa.String) and not isinstance(kind, sa.Enum) and kind.length
     array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-    array.expanding, array.type = False, sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
+    array.expanding = False
+    array.type = sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
     return left == sa.any_(array) if element.operator is operators.in_op else left != sa.all_(array)

@@ -22,7 +22,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 from mesh_storage.orm.column_codecs import stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cache_key, with_arrays
-from mesh_storage.orm.model_info import ForUpdate, M, Model
+from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.tables import pagination
@@ -93,13 +93,13 @@ def _key(element: Any) -> _Key:
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
 
 
-def _resolve_names(model: Model[Any], order_by: Any) -> list[Any]:
+def _resolve_names(model: ModelInfo[Any], order_by: Any) -> list[Any]:
     """Return the terms of a sort order, with attributes in place of their names."""
     terms = order_by if issubclass(order_by.__class__, (tuple, list)) else (order_by,)
     return [_find_attribute(model, term) if isinstance(term, str) else term for term in terms]
 
 
-def _find_attribute(model: Model[Any], name: str) -> Any:
+def _find_attribute(model: ModelInfo[Any], name: str) -> Any:
     mapper = model.mapper
     is_sortable = (
         name in mapper.column_attrs
@@ -121,11 +121,11 @@ def _check_continuable(element: Any) -> None:
     kind = stored_type(element.type)
     parts: list[Any] = list(visitors.iterate(element))
     if (
-        not any(isinstance(each, sa.Column) for each in parts)
+        not any(isinstance(part, sa.Column) for part in parts)
         or any(
-            isinstance(each, sa.Over) or _VOLATILE_FUNCTIONS.fullmatch(str(getattr(each, "name", "")))
-            for each in parts
-            if not isinstance(each, sa.Column)
+            isinstance(part, sa.Over) or _VOLATILE_FUNCTIONS.fullmatch(str(getattr(part, "name", "")))
+            for part in parts
+            if not isinstance(part, sa.Column)
         )
         or isinstance(element, sa.Tuple)
         or (isinstance(kind, (sa.JSON, HSTORE)) and not isinstance(kind, JSONB))
@@ -191,7 +191,7 @@ class Listing(Generic[M]):
 
     def __init__(
         self,
-        model: Model[M],
+        model: ModelInfo[M],
         criteria: Iterable[Any],
         order_by: Any,
         selected: Rows | None = None,
@@ -205,7 +205,8 @@ class Listing(Generic[M]):
         Raises:
             InvalidInputError: A criterion is invalid, or the sort order cannot be used for keyset pagination.
         """
-        self.model, self._selected = model, model.selected if selected is None else selected
+        self.model = model
+        self._selected = model.selected if selected is None else selected
         self._is_paged = is_paged
         if order_by is not None and isinstance(order_by, (str, tuple, list)):
             order_by = _resolve_names(model, order_by)
@@ -216,7 +217,7 @@ class Listing(Generic[M]):
         # Parameter values are part of the sort order. For example, sorting by a different JSON key gives a different
         # order.
         if values:
-            self._order += repr([each.effective_value for each in expressions.form.bindparams[:values]])
+            self._order += repr([parameter.effective_value for parameter in expressions.form.bindparams[:values]])
         self._is_by_text = self._width == 1 and not expressions.order and isinstance(model.ties[0].type, sa.Text)
 
     def page(self, place: KeysetPosition | None, limit: int) -> Bound:
@@ -233,7 +234,8 @@ class Listing(Generic[M]):
 
     def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
         """Return the query for `limit` rows after the first `offset`, or for all of those rows if `limit` is None."""
-        kind, form = ("rows", limit is None, not offset, for_update, is_ordered), self._expressions.form
+        kind = ("rows", limit is None, not offset, for_update, is_ordered)
+        form = self._expressions.form
         if kind not in self._pages:
             rows = self._selected.where(*self._expressions.conditions(self._selected))
             rows = rows.order_by(*(key.ordered(has_nulls=True) for key in self._keys() if is_ordered))
@@ -282,7 +284,7 @@ class Listing(Generic[M]):
         if (
             len(place) != self._width
             or mark not in self._accepted_marks(place)
-            or any(isinstance(each, int) for each in place)
+            or any(isinstance(value, int) for value in place)
         ):
             raise InvalidInputError(
                 "after is a cursor from another listing: pass the same order and filters again",
@@ -308,8 +310,9 @@ class Listing(Generic[M]):
         return "page"
 
     def _keys(self, ties: Sequence[Any] = ()) -> list[_Key]:
-        keys = [_key(with_arrays(each)) for each in self._expressions.order]
-        named, descending = {key.element for key in keys}, bool(keys) and keys[-1].descending
+        keys = [_key(with_arrays(term)) for term in self._expressions.order]
+        named = {key.element for key in keys}
+        descending = bool(keys) and keys[-1].descending
         return keys + [_Key(column, descending) for column in ties or self.model.ties if column not in named]
 
     def _describe(self) -> tuple[int, str, int, dict[object, Query]]:
@@ -318,7 +321,8 @@ class Listing(Generic[M]):
         The result contains the number of ORDER BY terms, a description of the sort order, the number of parameters in
         the sort order, and an empty query cache.
         """
-        keys, form = self._keys(), self._expressions.form and cache_key(self._expressions.order)
+        keys = self._keys()
+        form = self._expressions.form and cache_key(self._expressions.order)
         for key in keys[: len(self._expressions.order)] if self._is_paged else ():
             _check_continuable(key.element)
         self._expressions.conditions(self._selected if self.model.mapper.polymorphic_on is None else self._entities())
@@ -326,7 +330,8 @@ class Listing(Generic[M]):
         return len(keys), description, len(form.bindparams) if form else 0, {}
 
     def _page(self, place: KeysetPosition | None) -> Any:
-        keys, conditions = self._keys(), self._expressions.conditions(self._selected)
+        keys = self._keys()
+        conditions = self._expressions.conditions(self._selected)
         parts = [
             self._part(
                 self._selected.add_columns(*_position_columns(keys)).where(*within),

@@ -13,7 +13,8 @@ from mesh_storage.postgres.types import jsonb
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import values_of, written
 
-CHECK_TERM, CHECK_INDEX = validation.integer_check("LogEntry.term", 0), validation.integer_check("LogEntry.index", 1)
+CHECK_TERM = validation.integer_check("LogEntry.term", 0)
+CHECK_INDEX = validation.integer_check("LogEntry.index", 1)
 
 
 class NewEntries(NamedTuple):
@@ -93,7 +94,11 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
         return texts, [], stored
     data = [validation.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
     texts, decoded = written([None if type(value) is bytes else value for value in values], "LogEntry.entry", indexes)
-    return texts, data, [each if content is None else content for each, content in zip(decoded, data, strict=True)]
+    return (
+        texts,
+        data,
+        [document if content is None else content for document, content in zip(decoded, data, strict=True)],
+    )
 
 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:

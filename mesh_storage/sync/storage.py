@@ -24,10 +24,11 @@ from mesh_storage.postgres.connect.conninfo import login
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.options import USUAL, Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction.options import DEFAULT_OPTIONS, Durability, Isolation, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
+from mesh_storage.sync.blocking_calls import lazy_class, open_storage, run_with_progress
 from mesh_storage.sync.callbacks import call_work, check_handler, check_work
 from mesh_storage.sync.concurrency import call_blocking, run_to_end
 from mesh_storage.sync.concurrent_consumer import ConcurrentConsumer
@@ -39,7 +40,6 @@ from mesh_storage.sync.health import check_health
 from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.mirror import Mirror
-from mesh_storage.sync.open_and_backup import lazy_class, open_storage, run_with_progress
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
 from mesh_storage.sync.task_loop import TaskLoop
@@ -49,6 +49,7 @@ from mesh_storage.sync.watch import Watch
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.util.callbacks import check_done
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
+from mesh_storage.util.flags import flag_error
 from mesh_storage.util.redaction import as_secret
 
 if TYPE_CHECKING:  # These are not imported at run time, so that the cache and backup modules are loaded only when used.
@@ -160,7 +161,7 @@ class MeshStorage(StorageView):
         if telemetry is not None and not isinstance(telemetry, Telemetry):
             raise InvalidInputError(f"telemetry must be Telemetry, not {type(telemetry).__name__}", field="telemetry")
         if not isinstance(lazy, bool):
-            raise InvalidInputError(f"lazy must be True or False, not {type(lazy).__name__}", field="lazy")
+            raise flag_error("lazy", lazy)
         sessions = SessionFactory(session_class)
         if lazy:
             return lazy_class(cls)(settings, LazyServer(settings), telemetry, sessions)
@@ -201,31 +202,7 @@ class MeshStorage(StorageView):
     ) -> AbstractContextManager[UnitOfWork]:
         """Open a unit of work, which is rolled back at the end of the block unless `commit()` was called.
 
-        Args:
-            read_only: Reject writes with `InvalidInputError`. This is faster, because READ COMMITTED reads need no
-                transaction.
-            isolation: Use "repeatable read" or "serializable" instead of "read committed" (PostgreSQL manual, section
-                13.2).
-            durability: "relaxed" commits asynchronously (PostgreSQL manual, section 30.4). A server crash may then lose
-                transactions committed within the last three `wal_writer_delay` intervals, but never part of a
-                transaction.
-            timeout: The time limit for the whole unit of work, including connection waits, lock waits and the commit.
-                The maximum is one year. Like all durations in this library, it is given in seconds or as a `timedelta`.
-            replica: Read from one of the replicas in `replica_url`. This requires `read_only=True`. If no suitable
-                replica is available within `replica_timeout`, the primary is used. See docs/replicas.md.
-            after: A WAL position from `position()` or `uow.position` that the replica must have replayed.
-            max_lag: The maximum replication lag allowed at the start of the unit of work.
-            position: Record the WAL position of each commit in `uow.position`. This costs one extra round trip.
-            lease: Commit only if this lease is still held. Otherwise `commit()` stores nothing and raises
-                `ConflictError` with the current `holder`. The lease keeps being renewed for as long as the unit of work
-                runs.
-
-        Raises:
-            ConflictError: The commit at the position `after` has been lost.
-            InvalidInputError: An argument is invalid, for example a lease that belongs to another storage.
-            UnavailableError: No connection became available within `pool_timeout` or `connect_timeout`.
-            StorageTimeoutError: The timeout expired.
-            ClosedError: The storage was closed.
+        The parameters and errors are the same as for `begin`.
         """
         return self._context(False, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
 
@@ -369,7 +346,8 @@ class MeshStorage(StorageView):
         messages_age = None
         if messages_older_than is not None:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
-        total, options = Maintained(), TransactionOptions(autocommit=True)
+        total = Maintained()
+        options = TransactionOptions(autocommit=True)
         while True:
             with UnitOfWorkContext(self, self._pool, options) as uow:
                 removed = uow.maintenance.step(changes_age, messages_age)
@@ -481,7 +459,7 @@ class MeshStorage(StorageView):
         from mesh_storage.sync.cache.repositories import Cached
 
         cache = Cached(Reader(self, self._pool, redis_url, max_age=max_age, poll=poll))
-        self._caches = [*(each for each in self._caches if not each.closed), cache]
+        self._caches = [*(cache for cache in self._caches if not cache.closed), cache]
         return cache
 
     def consume(
@@ -681,7 +659,8 @@ class MeshStorage(StorageView):
             run_to_end(self._close)
 
     def __repr__(self) -> str:
-        pool, server = self._pool, self._server
+        pool = self._pool
+        server = self._server
         use = "closed" if pool.closed else f"open, {pool.in_use} of {pool.size} connections in use"
         return f"<{type(self).__name__} on {server.kind} {server.address}: {use}>"
 
@@ -718,7 +697,7 @@ class MeshStorage(StorageView):
         """Return the context manager for a unit of work. Default options skip validation."""
         is_usual = isolation is None and timeout is None and lease is None and position is False
         if is_usual and durability == "strict" and type(read_only) is bool:
-            options = USUAL[read_only]
+            options = DEFAULT_OPTIONS[read_only]
         else:
             if lease is not None and not hasattr(lease, "fence"):
                 raise InvalidInputError(f"lease must be a lease, not {type(lease).__name__}", field="lease")

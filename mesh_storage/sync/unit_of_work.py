@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, Model, model_of
+from mesh_storage.orm.model_info import M, ModelInfo, model_of
 from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 from mesh_storage.sync.concurrency import for_caller, uninterrupted
 from mesh_storage.sync.instrumented_repository import InstrumentedRepository
@@ -45,7 +45,7 @@ _REPOSITORIES: dict[type, type[ModelRepository[Any]]] = {
 }
 
 
-def repository_class(model: Model[Any]) -> type[ModelRepository[Any]]:
+def repository_class(model: ModelInfo[Any]) -> type[ModelRepository[Any]]:
     """Return the class of the repository that `repository` returns for a model."""
     return _REPOSITORIES.get(model.mapper.base_mapper.class_, ModelRepository)
 
@@ -143,7 +143,8 @@ class UnitOfWork:
         """
         if self._session is None:
             session = session_of(self._transaction)
-            session.is_exposed, self._session = True, for_caller(session)
+            self._session = for_caller(session)
+            session.is_exposed = True
         return self._session
 
     @property
@@ -198,7 +199,8 @@ class UnitOfWork:
 
     def _commit_fenced(self) -> None:
         """Commit under a lease. If the lease was lost, raise a `ConflictError` that names the current holder."""
-        transaction, fence = self._transaction, self._transaction.options.fence
+        transaction = self._transaction
+        fence = transaction.options.fence
         assert fence is not None, "there is a lease"
         transaction.prepare_commit()  # Flush first, so that flush errors are not mistaken for a lost lease.
         try:

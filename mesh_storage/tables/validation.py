@@ -17,6 +17,7 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.postgres.types.jsonb import check_text
 from mesh_storage.postgres.types.value_size import MAX_STATEMENT_BYTES, check_statement_size
+from mesh_storage.util.flags import flag_error
 
 T = TypeVar("T")
 
@@ -157,7 +158,7 @@ def join_key_hash(field: str, value: object) -> str:
 
 def flag(field: str, value: object) -> bool:
     if not isinstance(value, bool):
-        raise InvalidInputError(f"{field} must be a bool, not {type(value).__name__}", field=field)
+        raise flag_error(field, value)
     return value
 
 
@@ -236,7 +237,8 @@ class Check:
 
     def optional(self) -> Check:
         """Return a validator that also accepts None."""
-        one, plain = self.one, self._plain
+        one = self.one
+        plain = self._plain
 
         def plain_or_none(values: list[Any]) -> bool:
             missing = values.count(None)
@@ -258,7 +260,8 @@ def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
 
     An empty string is accepted only if `empty` is true.
     """
-    min_length, max_length = int(not empty), MAX_STATEMENT_BYTES if limit is None else limit
+    min_length = int(not empty)
+    max_length = MAX_STATEMENT_BYTES if limit is None else limit
 
     def one(value: object) -> str:
         if type(value) is str and min_length <= len(value) <= max_length and value.isascii() and "\0" not in value:

@@ -27,10 +27,10 @@ class SpanSource(Protocol):
     instruments: Instruments
     attributes: Attributes
     pool_attributes: Attributes
-    operations: dict[tuple[str, str], Operation]
+    operations: dict[tuple[str, str], ObservedMethod]
 
 
-class Operation:
+class ObservedMethod:
     """A repository method, with the telemetry attributes of its calls."""
 
     def __init__(self, source: SpanSource, repository: str, method: str) -> None:
@@ -56,7 +56,8 @@ class Operation:
 
     def end(self, begun: float, span: CallSpan | None, error: BaseException | None) -> None:
         """Record the duration and error of a call that started at `begun` (a `time.perf_counter` value)."""
-        seconds, failure = time.perf_counter() - begun, None if error is None else of_failure(error)
+        seconds = time.perf_counter() - begun
+        failure = None if error is None else of_failure(error)
         attributes = self.attributes if failure is None else self.attributes | failure
         self._defer(self._record, seconds, attributes, None if span is None else span.end(seconds, failure))
 
@@ -68,7 +69,9 @@ class CallSpan:
     the caller starts while consuming a stream.
     """
 
-    def __init__(self, tracer: trace.Tracer, operation: Operation, attributes: Attributes, *, current: bool) -> None:
+    def __init__(
+        self, tracer: trace.Tracer, operation: ObservedMethod, attributes: Attributes, *, current: bool
+    ) -> None:
         self._started_at = time.time_ns()
         self._span = tracer.start_span(
             operation.summary, kind=SpanKind.CLIENT, attributes=attributes, start_time=self._started_at
@@ -98,7 +101,8 @@ class UnitOfWorkSpan:
         self._outcome = "rolled_back"
         """The outcome of the most recent commit."""
         self._source = source
-        attempt, name = 1, "unit_of_work"
+        attempt = 1
+        name = "unit_of_work"
         if retry is not None:
             attempt += retry.failures
             qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
@@ -115,10 +119,11 @@ class UnitOfWorkSpan:
         self._context = trace.set_span_in_context(self._span) if self._recording else None
         self._token = None if self._context is None else context.attach(self._context)
 
-    def operation(self, repository: str, method: str) -> Operation:
-        """Return the `Operation` for a repository method. It is created once per storage and then cached."""
-        known, key = self._source.operations, (repository, method)
-        return known.get(key) or known.setdefault(key, Operation(self._source, repository, method))
+    def operation(self, repository: str, method: str) -> ObservedMethod:
+        """Return the `ObservedMethod` for a repository method. It is created once per storage and then cached."""
+        known = self._source.operations
+        key = (repository, method)
+        return known.get(key) or known.setdefault(key, ObservedMethod(self._source, repository, method))
 
     def note_commit(self, error: BaseException | None) -> None:
         """Record a commit's outcome, based on the error it raised. An interrupted commit's outcome is unknown."""
@@ -128,7 +133,7 @@ class UnitOfWorkSpan:
             self._outcome = "committed" if error is None else "unknown"
 
     def start(
-        self, operation: Operation, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True
+        self, operation: ObservedMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, current: bool = True
     ) -> CallSpan | None:
         """Count a call, and start its span if the unit of work's span is being recorded."""
         self.calls[operation.name] = self.calls.get(operation.name, 0) + 1
@@ -141,7 +146,8 @@ class UnitOfWorkSpan:
         seconds = time.perf_counter() - self._started_at
         failure = {} if error is None else of_failure(error)
         outcome = {"mesh_storage.outcome": self._outcome}
-        instruments, attributes = self._source.instruments, self._source.pool_attributes | outcome | failure
+        instruments = self._source.instruments
+        attributes = self._source.pool_attributes | outcome | failure
         instruments.deferred.add(instruments.unit_duration.record, seconds, attributes, self._context)
         # Some frameworks end a unit of work in another thread or task, where the context token cannot be detached.
         if self._token is not None and trace.get_current_span() is self._span:

@@ -15,11 +15,11 @@ from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.sync.storage import MeshStorage
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
-from mesh_storage.topology.collector import Collector
 from mesh_storage.topology.columns import ATTRIBUTES
 from mesh_storage.topology.files import InputFormat, Paths, collect
 from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, Values, chunks, is_among, merge_labels
 from mesh_storage.topology.records import KINDS, Kind, Problem, Report, RowChange, Topology, raise_problems
+from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options
 
 _IMPORT_LOCK = int.from_bytes(b"meshimpt")
@@ -121,7 +121,8 @@ def _import(
     progress: Report | None,
     create_nodes: bool = False,
 ) -> Imported:
-    topology, problems = collector.topology, collector.problems
+    topology = collector.topology
+    problems = collector.problems
 
     def work(uow: UnitOfWork) -> ImportPlan:
         if not dry_run:  # Routes have no unique key, so two concurrent imports would both add the same routes.
@@ -136,7 +137,7 @@ def _import(
         validation.text("mesh", mesh, 255)
     plan = _run(storage, work, dry_run=validation.flag("dry_run", dry_run))
     meshes, nodes, routes = (
-        Counts(len(each.added), len(each.changed), each.unchanged) for each in plan.changes.values()
+        Counts(len(changes.added), len(changes.changed), changes.unchanged) for changes in plan.changes.values()
     )
     return Imported(
         meshes, nodes, routes, (*topology.warnings, *plan.warnings), (*topology.mappings,), (*plan.preview,)
@@ -174,10 +175,12 @@ def _lock_and_merge(uow: UnitOfWork, kind: Kind, updates: list[Update]) -> list[
 
 
 def _write(uow: UnitOfWork, kind: Kind, changes: Changes, progress: Report | None) -> None:
-    model, repository = _MODELS[kind], getattr(uow, kind)
+    model = _MODELS[kind]
+    repository = getattr(uow, kind)
     # Writing an object replaces None with the column's default. `update_many` then stores the NULL.
     with_default = [name for name, column in ATTRIBUTES[kind].items() if column.default is not None]
-    done, total = 0, len(changes.added) + len(changes.changed)
+    done = 0
+    total = len(changes.added) + len(changes.changed)
     # Changing the stored rows last keeps their locks short, and the order of ids avoids deadlocks.
     for is_new, rows in ((True, changes.added), (False, sorted(changes.changed, key=lambda update: update.id))):
         for part in chunks(rows):

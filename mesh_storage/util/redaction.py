@@ -27,7 +27,8 @@ def printable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(
-        each if each.isprintable() or each in "\n\t" else each.encode("unicode_escape").decode() for each in text
+        character if character.isprintable() or character in "\n\t" else character.encode("unicode_escape").decode()
+        for character in text
     )
 
 
@@ -38,7 +39,8 @@ class _Printable(logging.Filter):
         """Replace the message only if it needs escaping, because log tools group records by message template."""
         message = record.getMessage()
         if printable(message) != message:
-            record.msg, record.args = printable(message), ()
+            record.msg = printable(message)
+            record.args = ()
         return True
 
 

@@ -51,7 +51,8 @@ class AsyncBatcher:
 
     def after_fork(self) -> None:
         """Start without queued calls. The calls that a forked child inherits are sent by the parent."""
-        self._lock, self._keys = threading.Lock(), AsyncKeyOrder()
+        self._lock = threading.Lock()
+        self._keys = AsyncKeyOrder()
         self._alarms = AsyncAlarms()
         self._queues: dict[Hashable, AsyncBatchQueue] = {}
         # Both kinds of calls below can wait for a row lock. Together they must leave connections for the batches.
@@ -189,7 +190,9 @@ class AsyncBatcher:
     def _may_bypass(self, call: AsyncCall) -> bool:
         with self._lock:
             if len(self._bypassing) >= self._max_bypassing:
-                self._bypassing.difference_update([each for each in [*self._bypassing] if each.is_done or each is call])
+                self._bypassing.difference_update(
+                    [other for other in [*self._bypassing] if other.is_done or other is call]
+                )
                 if len(self._bypassing) >= self._max_bypassing:
                     return False
             self._bypassing.add(call)
@@ -222,7 +225,8 @@ class AsyncBatcher:
 
     async def _wait_for_row(self, call: AsyncCall, separately: Separately) -> Any:
         """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
-        waiters, end = self._lock_waiters, min(now() + self._lock_timeout, call.deadline or math.inf)
+        waiters = self._lock_waiters
+        end = min(now() + self._lock_timeout, call.deadline or math.inf)
         while not waiters.try_acquire() and not await waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
             if call.deadline is not None and now() >= call.deadline:
                 raise StorageTimeoutError("the call exceeded its timeout while it waited for a locked row")

@@ -54,7 +54,8 @@ class AsyncCallExecutor:
         Raises:
             InvalidInputError: An option is invalid.
         """
-        self.shared, self.options = shared, options
+        self.shared = shared
+        self.options = options
         self.batcher = shared.batcher if options.lease is None and not options.replica else None
         """The batcher, or None if calls with these options are never batched."""
         seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
@@ -79,7 +80,8 @@ class AsyncCallExecutor:
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
         """
         in_flight = self.shared.in_flight
-        caller, failure = in_flight.new_caller(), None
+        caller = in_flight.new_caller()
+        failure = None
         call: Any = work
         batcher = self.batcher
         batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
@@ -101,7 +103,7 @@ class AsyncCallExecutor:
                             return await self._attempt_on_worker(context, work, options.timeout)
                         return await _attempt(context, work)
                     if self.shared.pool.observer is not None:
-                        return await self._observed(batcher, call, options, retry)  # type: ignore[no-any-return]
+                        return await self._attempt_with_telemetry(batcher, call, options, retry)  # type: ignore[no-any-return]
                     return await batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
                 except MeshStorageError as error:
                     retry = retry or Retry(None, _ATTEMPTS, None, options.timeout)
@@ -132,14 +134,16 @@ class AsyncCallExecutor:
             getattr(call.repository.kind, call.method), call.args, call.kwargs
         )
 
-    async def _observed(
+    async def _attempt_with_telemetry(
         self, batcher: AsyncBatcher, call: AsyncCall, options: TransactionOptions, retry: Retry | None
     ) -> Any:
         """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
         assert self.shared.pool.observer is not None, "telemetry is enabled"
-        unit, started = self.shared.pool.observer.begin(retry), time.perf_counter()
+        unit = self.shared.pool.observer.begin(retry)
+        started = time.perf_counter()
         operation = unit.operation(call.repository.name, call.method)
-        span, failure = unit.start(operation, (), {}), None
+        span = unit.start(operation, (), {})
+        failure = None
         try:
             return await batcher.attempt(call, options, self._separately)
         except BaseException as error:
@@ -160,7 +164,7 @@ class AsyncCallExecutor:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
         context = AsyncUnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
         if pool.observer is not None:
-            context.is_observed = False  # `_observed` has already started the call's spans.
+            context.is_observed = False  # `_attempt_with_telemetry` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)
         if lock_timeout_ms is None and pool.is_distributed:
             return await self._attempt_on_worker(context, call, options.timeout)
@@ -201,7 +205,8 @@ class AsyncCallExecutor:
         return AsyncUnitOfWork(AsyncLazyTransaction(self.shared.pool, self._by_mode[CallMode.READ]), None)
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> AsyncUnitOfWorkContext:
-        options, transaction_options = self.options, self._by_mode[mode]
+        options = self.options
+        transaction_options = self._by_mode[mode]
         if retry is not None:
             transaction_options = transaction_options._replace(timeout=retry.timeout())
         if not transaction_options.read_only:

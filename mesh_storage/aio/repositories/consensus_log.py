@@ -33,7 +33,7 @@ _MAX_DELETED = 10_000
 class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
     """The Raft log of one group. The default group is named ""."""
 
-    _aggregate = TableStatements(LogEntry)
+    _statements = TableStatements(LogEntry)
 
     def __init__(self, transaction: AsyncTransaction, group: str = "") -> None:
         super().__init__(transaction)
@@ -86,7 +86,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
             return int(row[0])
         state = await self._state()
         if index != state.snapshot_index or state.snapshot_term is None:
-            raise NotFoundError(self._aggregate.name, index)
+            raise NotFoundError(self._statements.name, index)
         return state.snapshot_term
 
     async def compact(self, index: int) -> None:
@@ -176,7 +176,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         data = new.data[0] if new.data else None
         created_at = await self._write(self._log.extend_by_one, term=term, index=index, text=new.texts[0], content=data)
         if created_at is not None:
-            return self._aggregate.load.of_values((term, index, stored, created_at[0], None))
+            return self._statements.load.of_values((term, index, stored, created_at[0], None))
         await self._append_slowly(new)
         return await self.get(index)
 
@@ -258,7 +258,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         """
         entry = await self.find(index)
         if entry is None:
-            raise NotFoundError(self._aggregate.name, index)
+            raise NotFoundError(self._statements.name, index)
         return entry
 
     @reads
@@ -310,7 +310,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         state = await self._state()
         if end >= state.last_index or start > state.snapshot_index + 1:
             state = await self._lock()
-        first, last = state.snapshot_index + 1, state.last_index
+        first = state.snapshot_index + 1
+        last = state.last_index
         if state.is_empty or end < first or start > last:
             return 0
         if start > first and end < last:
@@ -410,7 +411,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
     async def _append_slowly(self, new: NewEntries) -> None:
         """Handle the slow cases of an append: a new group, an overlap with existing entries, or a conflict."""
         state = await self._lock()
-        first, last = state.snapshot_index + 1, state.last_index
+        first = state.snapshot_index + 1
+        last = state.last_index
         if last and new.first_index > last + 1:
             raise ConflictError(f"index {new.first_index} leaves a gap: the last index is {last}")
         if last and new.first_index < first:
@@ -434,7 +436,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
 
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
         """Load entries from rows, keeping binary payloads as bytes."""
-        entries = list(self._aggregate.load.many(rows))
+        entries = list(self._statements.load.many(rows))
         data = [row[-1] for row in rows]  # The binary payload is the last column.
         if data.count(None) < len(data):
             for entry, content in zip(entries, data, strict=True):

@@ -14,7 +14,7 @@ from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
 from mesh_storage.orm.fallback import bulk
 from mesh_storage.orm.listeners import WRITES
-from mesh_storage.orm.model_info import Model, model_of
+from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
@@ -24,13 +24,15 @@ _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, upda
 
 # These are scrypt's cost parameters for interactive use (RFC 7914, section 2), which take 16 MiB and about 40 ms. They
 # are stored with each hash, so that they can be raised later.
-_COST, _BLOCK_SIZE, _PARALLELIZATION = 2**14, 8, 1
+_COST = 2**14
+_BLOCK_SIZE = 8
+_PARALLELIZATION = 1
 
 
 class AsyncMeshRepository(AsyncModelRepository[MeshT]):
     """The repository of meshes."""
 
-    _model: Model[Any] = _MESHES
+    _model: ModelInfo[Any] = _MESHES
 
     @reads
     async def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:
@@ -39,7 +41,7 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
         Raises:
             NotFoundError: No mesh has this name.
         """
-        return await self._named(name, load)
+        return await self._get_by_name(name, load)
 
     @autocommits
     async def set_join_key(self, mesh_id: str, key: str | None) -> None:
@@ -73,7 +75,8 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
         if key is not None:
             validation.text("key", key, empty=True)
         mesh = await self.get(validation.text("Mesh.id", mesh_id, 255))
-        allow_join, hashed = mesh.allow_join, mesh.join_key_hash
+        allow_join = mesh.allow_join
+        hashed = mesh.join_key_hash
         if not allow_join or hashed is None:
             return bool(allow_join)
         return key is not None and await call_blocking(_matches, key, hashed)

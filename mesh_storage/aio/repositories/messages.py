@@ -27,7 +27,7 @@ from mesh_storage.messaging.sql import store as store_sql
 from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.messaging.types import check_receiver, check_times
 from mesh_storage.models import Message
-from mesh_storage.models.undo_log import mark_written
+from mesh_storage.models.object_rollback import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -87,10 +87,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         repository. If all three are omitted, the same cursor can be used to page in either direction.
         """
         if criteria or order_by is not None or load:
-            matching, order = (
-                store_sql.criteria_of(to_node, from_node, since, until),
-                store_sql.order_of(order_by, newest_first),
-            )
+            matching = store_sql.criteria_of(to_node, from_node, since, until)
+            order = store_sql.order_of(order_by, newest_first)
             return await self._by_criteria.page(
                 *criteria, *matching, order_by=order, load=load, after=after, limit=limit
             )
@@ -111,10 +109,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
     ) -> AsyncGenerator[Message, None]:
         """Yield all messages that `page` lists, with at most `batch_size` in memory."""
         if criteria or order_by is not None or load:
-            matching, order = (
-                store_sql.criteria_of(to_node, from_node, since, until),
-                store_sql.order_of(order_by, newest_first),
-            )
+            matching = store_sql.criteria_of(to_node, from_node, since, until)
+            order = store_sql.order_of(order_by, newest_first)
             return self._by_criteria.stream(*criteria, *matching, order_by=order, load=load, batch_size=batch_size)
         return self._by_time(to_node, from_node, since, until, newest_first=newest_first).stream(batch_size)
 
@@ -130,8 +126,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         """Return the exact number of messages that match the filters of `page`. This requires an index scan."""
         if criteria:
             return await self._by_criteria.count(*criteria, *store_sql.criteria_of(to_node, from_node, since, until))
-        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
-        return int(await self._fetch_value(traffic.count, **parameters))
+        listing, parameters = store_sql.listing_statements(to_node, from_node, since, until)
+        return int(await self._fetch_value(listing.count, **parameters))
 
     @autocommits
     @idempotent
@@ -144,7 +140,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             AlreadyExistsError: A different message has this id.
             InvalidInputError: A value is invalid. The error names the field.
         """
-        with self._transaction.apart([message]):
+        with self._transaction.without_autoflush([message]):
             await self._store_by(store_sql.STORE, None, message)
         return message
 
@@ -211,13 +207,16 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         }
         if key is not None:
             parameters["key"] = validation.text("key", key, enqueue_sql.KEY_LENGTH)
-        keyed, to_others = key is not None, parameters["receivers"] != [attributes.get("to_node")]
+        keyed = key is not None
+        has_expiry = expires is not None
+        to_others = parameters["receivers"] != [attributes.get("to_node")]
         if to_others and self._transaction.pool.is_distributed:
             raise _other_receivers_error()
         try:
-            with self._transaction.apart([message]):
-                send, queue = enqueue_sql.SEND[keyed, to_others], enqueue_sql.QUEUE[keyed]
-                await self._store_by(send[expires is not None], queue[expires is not None], message, **parameters)
+            with self._transaction.without_autoflush([message]):
+                send = enqueue_sql.SEND[keyed, to_others]
+                queue = enqueue_sql.QUEUE[keyed]
+                await self._store_by(send[has_expiry], queue[has_expiry], message, **parameters)
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
                 raise _other_receivers_error() from error
@@ -243,7 +242,9 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return 0
         positions = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
         parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
-        send, queue = enqueue_sql.SEND_MANY[expires is not None], enqueue_sql.QUEUE_MANY[expires is not None]
+        has_expiry = expires is not None
+        send = enqueue_sql.SEND_MANY[has_expiry]
+        queue = enqueue_sql.QUEUE_MANY[has_expiry]
         writer = AsyncShardedWriter(self._transaction)
         queued = 0
         # Another transaction may delete an existing message before this call has queued it. In that case, the next
@@ -282,7 +283,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             "since": validation.unix_time("since", since),
             "limit": validation.integer("limit", limit, 1, MAX_ROWS),
         }
-        return int(await self._fetch_value(enqueue_sql.ENQUEUE[not await self._is_single_server()], **parameters))
+        statement = await self._choose_variant(enqueue_sql.ENQUEUE)
+        return int(await self._fetch_value(statement, **parameters))
 
     async def delete(self, key: str) -> None:
         """Delete the message with this id and all of its deliveries. A later `ack` of one of those deliveries fails.
@@ -290,12 +292,12 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         Raises:
             NotFoundError: No message has this id.
         """
-        checked = [self._aggregate.check_key.one(key)]
+        checked = [self._statements.check_key.one(key)]
         await self._ack_current_deliveries(checked)
         # Try the deletion twice. If another transaction is queuing the message, the first DELETE cannot see the new
         # deliveries and skips the message. The second DELETE uses a new snapshot.
         if not await self._delete(checked) and not await self._delete(checked):
-            raise NotFoundError(self._aggregate.name, key)
+            raise NotFoundError(self._statements.name, key)
 
     async def cancel(self, receiver: str, ids: Iterable[str] | None = None, *, held: bool = False) -> int:
         """Cancel a receiver's unacknowledged deliveries, and return how many were cancelled.
@@ -313,9 +315,10 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
         if ids is not None:
-            parameters["id"] = checked = self._aggregate.check_key.column(validation.many("ids", ids))
+            parameters["id"] = checked = self._statements.check_key.column(validation.many("ids", ids))
         acknowledged = await self._ack_current_deliveries(checked, receiver) if validation.flag("held", held) else 0
-        row = await self._transaction.fetch_one(delete_sql.CANCEL[ids is not None, held], parameters)
+        by_id = ids is not None
+        row = await self._transaction.fetch_one(delete_sql.CANCEL[by_id, held], parameters)
         assert row is not None, "the statement always returns one row"
         cancelled, *heads = row
         await self._follow(heads)
@@ -329,8 +332,9 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         """
         if isinstance(ids, EXPRESSIONS) or criteria:
             return await self._delete_matching(ids, *criteria)
-        checked = sorted(set(self._aggregate.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
-        statement, deleted = delete_sql.DELETE_UNDELIVERED[not await self._is_single_server()], 0
+        checked = sorted(set(self._statements.check_key.column(validation.many("ids", cast("Iterable[str]", ids)))))
+        statement = await self._choose_variant(delete_sql.DELETE_UNDELIVERED)
+        deleted = 0
         # Another transaction may change a delivery before this call has locked it. The affected messages are tried
         # again in the next iteration.
         for _ in range(3):
@@ -367,7 +371,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         newest_first: bool,
     ) -> AsyncPaginator[Message]:
         validation.flag("newest_first", newest_first)
-        traffic, parameters = store_sql.traffic_of(to_node, from_node, since, until)
+        listing, parameters = store_sql.listing_statements(to_node, from_node, since, until)
         by_receiver = False
 
         async def fetch(after: Position | None, limit: int) -> list[Row]:
@@ -379,15 +383,15 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             nonlocal by_receiver
             begins = after is None or (not newest_first and after[0] < parameters["time"])
             start = {} if after is None or begins else dict(zip(store_sql.START, after, strict=False))
-            behind = not (newest_first and begins)
+            has_start = not (newest_first and begins)
             by_receiver = "receiver" in start
             if not by_receiver:
-                page = traffic.pages[False, newest_first, behind]
+                page = listing.pages[by_receiver, newest_first, has_start]
                 rows = await self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
                 if len(set(map(itemgetter(0), rows))) == len(rows):
                     return rows[:limit]
                 by_receiver = True
-            page = traffic.pages[True, newest_first, behind]
+            page = listing.pages[by_receiver, newest_first, has_start]
             return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
 
         def place(row: Row) -> Position:
@@ -442,7 +446,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 )
             generated = store_sql.GENERATED if attributes.get("timestamp") is None else store_sql.GENERATED[1:]
             attributes.update(timestamp=timestamp, created_at=created_at, queued=queued)
-            mark_written(message, self._transaction.writes, generated)
+            mark_written(message, self._transaction.undo_log, generated)
             return
         raise await self._explain_unreadable(f"message {message.id!r}")
 
@@ -511,7 +515,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
 
     async def _delete_matching(self, *criteria: Any) -> int:
         """Delete the messages that match `criteria` in batches, fetching only their ids."""
-        listing, deleted = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS), 0
+        listing = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS)
+        deleted = 0
         place: KeysetPosition | None = None
         while True:
             rows = await self._transaction.fetch_all(*listing.page(place, MAX_ROWS))
@@ -521,7 +526,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             place = listing.place(rows[-1])
 
     async def _delete(self, ids: list[str]) -> int:
-        row = await self._transaction.fetch_one(delete_sql.DELETE[not await self._is_single_server()], {"id": ids})
+        statement = await self._choose_variant(delete_sql.DELETE)
+        row = await self._transaction.fetch_one(statement, {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
         await self._follow(heads)

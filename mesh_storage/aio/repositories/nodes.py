@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
 from mesh_storage.changefeed.types import AGGREGATES
-from mesh_storage.errors import ConflictError, InvalidInputError
+from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
@@ -22,8 +22,8 @@ from mesh_storage.nodes.selectors import Selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
-from mesh_storage.orm.model_info import ForUpdate, Model, model_of
-from mesh_storage.orm.write_values import objects_of
+from mesh_storage.orm.model_info import ForUpdate, ModelInfo, model_of
+from mesh_storage.orm.write_values import preparer_of
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
@@ -35,8 +35,9 @@ from mesh_storage.tables.pagination import MAX_ROWS, Page
 class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     """The repository of nodes."""
 
-    _model: Model[Any] = NODES
+    _model: ModelInfo[Any] = NODES
     _prefers_id = False
+    _ambiguous_name_remedy = "pass mesh_id, because node names are unique only within a mesh"
 
     @reads
     async def get_by_name(self, name: str, mesh_id: str | None = None, *, load: Load = ()) -> NodeT:
@@ -51,22 +52,33 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             NotFoundError: No node matches.
             ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
-        return await self._named(
-            name, load, **{} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
-        )
+        filters = {} if mesh_id is None else {"mesh_id": validation.text("mesh_id", mesh_id)}
+        return await self._get_by_name(name, load, **filters)
 
-    async def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
-        """Insert or update nodes, matching them by mesh and name so that an existing node keeps its id.
+    async def put(self, entity: NodeT, *, by: Iterable[object] | None = None) -> NodeT:
+        """Insert a node, or update the node that has the same mesh and name, and return the stored node.
 
-        The repository returned by `uow.repository` for a node class matches by id instead, if the object has an id.
-        `by=[Node.name]` matches a node in any mesh. At the isolation level `repeatable read`, concurrent calls can then
-        still add one name to different meshes.
+        An existing node keeps its id, so use `update` to rename a node or move it to another mesh. The repository
+        returned by `uow.repository` for a node class matches by id instead, if the object has an id.
 
-        A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears them.
+        Any number of processes may call this concurrently. The version is not checked, and an unchanged row is not
+        written. A node whose `labels` are not set keeps its stored labels. Otherwise they are replaced, so `{}` clears
+        them.
+
+        Args:
+            entity: The node to insert or update.
+            by: The attributes to match on instead, such as `[Node.id]`. `[Node.name]` matches a node in any mesh. At
+                the isolation level `repeatable read`, concurrent calls can then still add one name to different meshes.
 
         Raises:
-            ConflictError: `by` is `[Node.name]`, and several stored nodes have one of the names.
+            AlreadyExistsError: No node has this mesh and name, but the node's id is already in use.
+            ConflictError: `by` is `[Node.name]`, and several stored nodes have the name.
+            MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
+        return (await self.put_many([entity], by=by))[0]
+
+    async def put_many(self, entities: Iterable[NodeT], *, by: Iterable[object] | None = None) -> builtins.list[NodeT]:
+        """Insert or update many nodes atomically, matching them by mesh and name like `put`, and return them."""
         listed = validation.many("entities", entities)
         with keeping_stored_labels(listed):
             return await self._put_by_id_or_name(listed, by)
@@ -77,8 +89,13 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         by_id = [*filter(_has_id, listed)] if by is None and self._prefers_id else []
         if len(by_id) == len(listed) or by is not None:
             return await super().put_many(listed, by=by)
-        by_name = [each for each in listed if not _has_id(each)] if by_id else listed
-        await super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        by_name = [node for node in listed if not _has_id(node)] if by_id else listed
+        try:
+            await super().put_many(by_name, by=(Node.mesh_id, Node.name))
+        except AlreadyExistsError as error:
+            if error.constraint == "nodes_pkey":
+                error.args = (f"{error}; put() matches nodes by mesh and name, so use update() to rename or move one",)
+            raise
         if by_id:
             try:
                 await super().put_many(by_id)
@@ -108,18 +125,22 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         node.mesh_labels = merged
         return await self.update(node)
 
-    async def _put_key(self, held: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
+    async def _put_key(
+        self, attribute_dicts: Sequence[Mapping[str, Any]], by: Iterable[Any] | None
+    ) -> tuple[Names, bool]:
         """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
-        objects, given = objects_of(self._model), None if by is None else attribute_list(by)
-        keys = tuple(dict.fromkeys(objects.columns.names_of(given or ())))
+        preparer = preparer_of(self._model)
+        given = None if by is None else attribute_list(by)
+        keys = tuple(dict.fromkeys(preparer.columns.names_of(given or ())))
         if "name" not in keys or not self._model.columns.keys() - {"id", "mesh_id"} >= {*keys}:
-            return objects.columns.unique(given)
+            return preparer.columns.unique(given)
         names = [
-            validation.text("Node.name", objects.unique_key(each, ("name",))["name"], NAME_LENGTH) for each in held
+            validation.text("Node.name", preparer.unique_key(attributes, ("name",))["name"], NAME_LENGTH)
+            for attributes in attribute_dicts
         ]
         # No constraint stops concurrent calls from inserting one name into different meshes, so lock the names.
         self._transaction.require_transaction()
-        await self._transaction.fetch_all(*objects.sql.lock_keys(names))
+        await self._transaction.fetch_all(*preparer.sql.lock_keys(names))
         stored = await self.list(Node.name == sa.any_(sa.literal(names, sa.ARRAY(sa.Text))))
         for name, count in Counter(node.name for node in stored).most_common(1):
             if count > 1:
@@ -146,15 +167,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
         listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-            is_paged=False,
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
         )
         return await self._list(listing, load, limit, for_update, offset=offset)
 
@@ -173,15 +186,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
         listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-            is_paged=False,
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
         )
         return next(iter(await self._list(listing, load, 1, for_update)), None)
 
@@ -220,16 +225,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
         return await self._page(listing, load, after, limit)
 
     @reads
@@ -246,16 +242,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         batch_size: int = 1000,
     ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id=mesh_id,
-            status=status,
-            region_id=region_id,
-            name_contains=name_contains,
-            selector=selector,
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
         return self._stream(listing, load, batch_size)
 
     @reads
@@ -270,18 +257,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        return await super().count(
-            *NodeListing(
-                self._model,
-                criteria,
-                order_by,
-                mesh_id=mesh_id,
-                status=status,
-                region_id=region_id,
-                name_contains=name_contains,
-                selector=selector,
-            ).criteria
-        )
+        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        return await super().count(*listing.criteria)
 
     @reads
     async def exists(self, *criteria: Criterion, selector: Selector | None = None) -> bool:
@@ -344,9 +321,10 @@ def _has_id(node: object) -> bool:
     return isinstance(node, Node) and vars(node).get("id") is not None
 
 
-def _joined_states(model: Model[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
+def _joined_states(model: ModelInfo[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
     of_states = AGGREGATES["node_states"]
-    start, width = len(model.selected.selected_columns), len(of_states.names)
+    start = len(model.selected.selected_columns)
+    width = len(of_states.names)
     state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]
     # In text format, psycopg has already decoded the JSON.
     load = of_states.load.many if model.is_binary else of_states.load.many_of_values

@@ -90,24 +90,32 @@ def item_table(items: list[Item], columns: Columns | Callable[[list[Item]], Colu
     """Return a table of items."""
     if callable(columns):
         columns = columns(items)
-    rows = ([item[each] if isinstance(each, str) else each(item) for each in columns.values()] for item in items)
+    rows = (
+        [item[column] if isinstance(column, str) else column(item) for column in columns.values()] for item in items
+    )
     return table([*columns], rows)
 
 
-def all_pages(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
-    """Yield the items of all pages of a listing."""
+def iterate_pages(page: Callable[..., Page[T]], *arguments: Any, **options: Any) -> Iterator[Page[T]]:
+    """Yield each page of a listing."""
     after = None
     while True:
-        current = page(*arguments, after=after, limit=100)
-        yield from current.items
+        current = page(*arguments, **options, after=after)
+        yield current
         if (after := current.next) is None:
             return
 
 
+def iterate_items(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
+    """Yield the items of all pages of a listing."""
+    for current in iterate_pages(page, *arguments, limit=100):
+        yield from current.items
+
+
 def warn(options: argparse.Namespace, *warnings: str) -> None:
     """Print warnings to stderr, unless the output is JSON."""
-    for each in () if options.json else warnings:
-        show(f"mesh-storage: warning: {each}", error=True)
+    for warning in () if options.json else warnings:
+        show(f"mesh-storage: warning: {warning}", error=True)
 
 
 def counted(number: int, noun: str) -> str:

@@ -11,7 +11,7 @@ from sqlalchemy import or_
 
 from mesh_storage import InvalidInputError, MeshStorage, Node, NodeState
 from mesh_storage.cli.data import queue, routes
-from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, listing, table, warn
+from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, iterate_pages, listing, table, warn
 from mesh_storage.cli.data.editing import (
     apply,
     attributes,
@@ -46,14 +46,10 @@ def _format_labels(labels: dict[str, str]) -> list[str]:
 
 def _items(storage: MeshStorage, *criteria: Any, **filters: Any) -> Iterator[Item]:
     meshes: dict[str | None, str] = {mesh.id: mesh.name for mesh in storage.meshes.stream()}
-    after = None
-    while True:
-        page = storage.nodes.page(*criteria, **filters, order_by="name", after=after, limit=1000)
+    for page in iterate_pages(storage.nodes.page, *criteria, **filters, order_by="name", limit=1000):
         listed = Node.id.in_([node.id for node in page.items])
         states = {node.id: state for node, state in storage.nodes.with_state(listed, batch_size=1001)}
         yield from (_item(node, meshes.get(node.mesh_id), states.get(node.id)) for node in page.items)
-        if (after := page.next) is None:
-            return
 
 
 def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
@@ -82,11 +78,14 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         # A message can be addressed to a node's id, or to its name if that name identifies the node.
         is_shared = uow.nodes.count(Node.name == node.name) > 1
         receivers = [node.id] if is_shared else [node.name, node.id]
-        backlogs: list[Item] = [{"receiver": each} | asdict(uow.messages.backlog(each)) for each in receivers]
+        backlogs: list[Item] = [
+            {"receiver": receiver} | asdict(uow.messages.backlog(receiver)) for receiver in receivers
+        ]
     item = _item(node, None if node.mesh is None else node.mesh.name, state)
-    value, links = None if state is None else state.state, [*routes.items(storage, routes.touching(node))]
-    total = {name: sum(each[name] for each in backlogs) for name in queue.COUNTS}
-    shown = [backlogs[0], *(each for each in backlogs[1:] if any(map(each.get, queue.COUNTS)))]
+    value = None if state is None else state.state
+    links = [*routes.items(storage, routes.touching(node))]
+    total = {name: sum(backlog[name] for backlog in backlogs) for name in queue.COUNTS}
+    shown = [backlogs[0], *(backlog for backlog in backlogs[1:] if any(map(backlog.get, queue.COUNTS)))]
     fields = item | {"state": value, "routes": links, "backlog": total}
     if options.json:
         return Exit.OK, fields, ""

@@ -54,7 +54,8 @@ _STORED: dict[State | None, tuple[str, ...]] = {
 # listing for all receivers does not join the messages, because Citus cannot join a distributed table to a subquery with
 # a LIMIT.
 def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
-    receiver, comparison, order = "d.receiver = :receiver AND " if of_one else "", *_ORDER[newest_first]
+    receiver = "d.receiver = :receiver AND " if of_one else ""
+    comparison, order = _ORDER[newest_first]
     parts = " UNION ALL ".join(
         f"""(
             SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {comparison} :seq
@@ -168,7 +169,8 @@ BACKLOG_OF_ALL = _backlog("true")
 
 
 def read_open(row: Row) -> Delivery:
-    state, is_due = row[DELIVERY.index("state")], row[-1]
+    state = row[DELIVERY.index("state")]
+    is_due = row[-1]
     if state == "queued":
         state = "due" if is_due else "delayed"
     elif state == "leased" and is_due:

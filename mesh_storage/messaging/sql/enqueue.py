@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
 from mesh_storage.messaging.types import distinct_names
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 KEY_LENGTH = 255
@@ -41,7 +41,8 @@ def _queue(
     `values` contains the SQL expressions for the message id, the receiver, and any extra columns named in `more`.
     """
     if expires:
-        more, values = f"{more} expires_at,", f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
+        more = f"{more} expires_at,"
+        values = f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
     return f"""
         INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
         SELECT {values}, {due} FROM {source} {reuse_orphan(expires=expires)}
@@ -62,7 +63,7 @@ def reuse_orphan(*, expires: bool) -> str:
     """
 
 
-def _queueing(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
+def _build_queue_statements(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
     """Return the statements that queue the messages returned by the SQL query `stored`.
 
     The dictionary key is True if the deliveries have an expiry time.
@@ -81,7 +82,7 @@ _TO_RECEIVERS = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
 
 
 def _send(stored: str) -> dict[bool, Statement]:
-    return _queueing(stored, "stored.id, input.receiver", _TO_RECEIVERS, "timestamp, created_at")
+    return _build_queue_statements(stored, "stored.id, input.receiver", _TO_RECEIVERS, "timestamp, created_at")
 
 
 def _send_keyed(stored: str) -> dict[bool, Statement]:
@@ -127,7 +128,7 @@ _NEW_MANY = f"""
     FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input (id, from_node, to_node, content, timestamp)
     ON CONFLICT DO NOTHING RETURNING id, to_node
 """
-SEND_MANY = _queueing(
+SEND_MANY = _build_queue_statements(
     _NEW_MANY,
     values="stored.id, stored.to_node",
     source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
@@ -135,7 +136,7 @@ SEND_MANY = _queueing(
 )
 # A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
 # format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
-QUEUE_MANY = _queueing(
+QUEUE_MANY = _build_queue_statements(
     f"""
     UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
     WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
@@ -158,7 +159,8 @@ def _send_each(*, keyed: bool) -> Statement:
             ON input.id = stored.id
         )
     """
-    due, new = f"{CLOCK_TIMESTAMP} + coalesce(delay, '0')", "sent WHERE id IS NOT NULL"
+    due = f"{CLOCK_TIMESTAMP} + coalesce(delay, '0')"
+    new = "sent WHERE id IS NOT NULL"
     if not keyed:
         queued = _queue("id, to_node", f"{new} ORDER BY position", expires=True, due=due, lifetime="expires")
         return statement(f"WITH {ctes}, queued AS ({queued}) SELECT id, timestamp, created_at FROM stored")
@@ -183,11 +185,12 @@ def _send_each(*, keyed: bool) -> Statement:
     )
 
 
-SEND_EACH = {keyed: _send_each(keyed=keyed) for keyed in (False, True)}
-"""Stores and queues messages, each with a separate delay and expiry time, and returns a row for each new message.
+SEND_EACH = _send_each(keyed=False)
+"""Stores and queues messages, each with a separate delay and expiry time, and returns a row for each new message."""
+SEND_EACH_KEYED = _send_each(keyed=True)
+"""Like `SEND_EACH`, for messages with ordering keys.
 
-The dictionary key is True if the messages have ordering keys. Each ordering group may then occur only once, and each
-row ends with the ordering key of the stored delivery.
+Each ordering group may occur only once, and each row ends with the ordering key of the stored delivery.
 """
 
 
@@ -200,15 +203,15 @@ def _enqueue(oldest: str, stored: str) -> Statement:
 _UNQUEUED = """
     SELECT id, to_node FROM mesh_messages WHERE timestamp >= :since AND NOT queued ORDER BY timestamp, id LIMIT :limit
 """
-ENQUEUE = {
-    False: _enqueue(
+ENQUEUE = StatementVariants(
+    single_server=_enqueue(
         f"{_UNQUEUED} FOR UPDATE SKIP LOCKED",
         """
         UPDATE mesh_messages SET queued = true WHERE id = ANY(ARRAY(SELECT id FROM found))
         RETURNING id, to_node, timestamp
         """,
     ),
-    True: _enqueue(
+    distributed=_enqueue(
         _UNQUEUED,
         """
         UPDATE mesh_messages AS m SET queued = true FROM found
@@ -217,8 +220,8 @@ ENQUEUE = {
         RETURNING m.id, m.to_node, m.timestamp
         """,
     ),
-}
-"""Queues stored messages that have never been queued. The distributed variant (True) waits for locked messages instead
+)
+"""Queues stored messages that have never been queued. The distributed variant waits for locked messages instead
 of skipping them."""
 
 

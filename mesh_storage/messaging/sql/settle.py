@@ -18,8 +18,11 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 ByReceivers: TypeAlias = dict[bool, Statement]
 """The two variants of a statement, keyed by whether the statement handles several receivers."""
+ONE_RECEIVER = False
+SEVERAL_RECEIVERS = True
 
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 1, 300
+_MIN_BACKOFF_S = 1
+_MAX_BACKOFF_S = 300
 """The initial and the maximum retry backoff, in seconds."""
 IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
 # A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
@@ -57,7 +60,8 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
     """
 
     def form(*, several: bool) -> Statement:
-        leases, held = lease_rows(*more, several=several), f"{is_of_lease(several=several)} AND {IS_HELD}"
+        leases = lease_rows(*more, several=several)
+        held = f"{is_of_lease(several=several)} AND {IS_HELD}"
         return statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}")
 
     return {several: form(several=several) for several in (False, True)}
@@ -108,16 +112,16 @@ BURY = _settle(
 # The following statements handle one delivery at a time. They avoid array parameters, which cost more on the client.
 
 
-def _of_one(which: str = "", *, receiver: str = ":receiver") -> str:
+def _match_one(which: str = "", *, receiver: str = ":receiver") -> str:
     return f"d.receiver = {receiver} AND d.message_id = :{which}message_id AND d.token = :{which}token AND {IS_HELD}"
 
 
 def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
-    following = _of_one("next_", receiver=":next_receiver" if several else ":receiver")
+    following = _match_one("next_", receiver=":next_receiver" if several else ":receiver")
     counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]
     return statement(
         f"""
-        WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_of_one()} RETURNING 1)
+        WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_match_one()} RETURNING 1)
         SELECT {", ".join(reversed(counts) if next_first else counts)}
         """,
     )
@@ -125,8 +129,8 @@ def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
 
 _ACK = "DELETE FROM mesh_deliveries AS d WHERE d.key IS NULL AND"
 _ATTEMPT = "UPDATE mesh_deliveries AS d SET attempts = :attempts WHERE"
-ACK_ONE = statement(f"{_ACK} {_of_one()}")
-ATTEMPT = statement(f"{_ATTEMPT} {_of_one()}")
+ACK_ONE = statement(f"{_ACK} {_match_one()}")
+ATTEMPT = statement(f"{_ATTEMPT} {_match_one()}")
 ACK_AND_ATTEMPT = {
     (several, next_first): _ack_and_attempt(several=several, next_first=next_first)
     for several in (False, True)
@@ -151,7 +155,8 @@ def lock_lanes(*, several: bool) -> str:
 
     It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
     """
-    leases, condition = lease_rows(several=several), f"{is_of_lease(several=several)} AND {IS_HELD}"
+    leases = lease_rows(several=several)
+    condition = f"{is_of_lease(several=several)} AND {IS_HELD}"
     lanes = f"""
         SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
         AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
@@ -227,9 +232,11 @@ def of_several(deliveries: Sequence[Delivery]) -> bool:
 def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
     """Return the parameters that identify the leases of the deliveries, which must be sorted by receiver."""
     return {
-        "receiver": [each.receiver for each in deliveries] if of_several(deliveries) else deliveries[0].receiver,
-        "message_id": [each.message.id for each in deliveries],
-        "token": [each.token for each in deliveries],
+        "receiver": [delivery.receiver for delivery in deliveries]
+        if of_several(deliveries)
+        else deliveries[0].receiver,
+        "message_id": [delivery.message.id for delivery in deliveries],
+        "token": [delivery.token for delivery in deliveries],
     }
 
 

@@ -96,7 +96,8 @@ def masked_env_vars(names: Sequence[str] = _NOT_OVERRIDABLE) -> Generator[None]:
         yield
         return
     with _mask_lock:
-        original, kept = _environ.value, _filter_environment(tuple(f"{name}=".encode() for name in present))
+        original = _environ.value
+        kept = _filter_environment(tuple(f"{name}=".encode() for name in present))
         filtered = _filtered_environments[kept]
         _environ.value = ctypes.addressof(filtered)
         try:
@@ -116,7 +117,7 @@ def _filter_environment(variables: tuple[bytes, ...]) -> tuple[int, ...]:
     entries = ctypes.cast(_environ, ctypes.POINTER(ctypes.c_void_p))
     while (address := entries[len(addresses)]) is not None:
         addresses.append(address)
-    kept = tuple(each for each in addresses if not ctypes.string_at(each).startswith(variables))
+    kept = tuple(address for address in addresses if not ctypes.string_at(address).startswith(variables))
     if kept not in _filtered_environments:
         _filtered_environments[kept] = (ctypes.c_void_p * (len(kept) + 1))(*kept)
     return kept

@@ -18,6 +18,7 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.util.backoff import Backoff
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import DAY_S, Duration, check_seconds
+from mesh_storage.util.flags import flag_error
 
 Reason = Literal["unreachable", "busy", "behind", "lagging", "promoted", "foreign", "unverified", "failed"]
 """The reason why a read was served by the primary instead of a replica. See docs/replicas.md for each value."""
@@ -53,16 +54,16 @@ class PrimaryPositions:
         Some older samples are discarded, so that old samples are spaced further apart than recent samples.
         """
         kept = [state]
-        for each in self._kept:
-            if kept[-1].at - each.at >= (state.at - each.at) / 8:
-                kept.append(each)
+        for sample in self._kept:
+            if kept[-1].at - sample.at >= (state.at - sample.at) / 8:
+                kept.append(sample)
         self._kept = tuple(kept[:_MAX_POSITIONS])
 
     def age(self, replica: ServerState) -> float:
         """Return an upper bound, in seconds, on the current age of a replica's data."""
-        for each in self._kept:
-            if replica.has(each.position):
-                return now() - each.at
+        for sample in self._kept:
+            if replica.has(sample.position):
+                return now() - sample.at
         return math.inf
 
 
@@ -81,9 +82,7 @@ class ReplicaRequirements:
 
     def check(self, options: TransactionOptions) -> None:
         if not isinstance(self._replica, bool):
-            raise InvalidInputError(
-                f"replica must be True or False, not {type(self._replica).__name__}", field="replica"
-            )
+            raise flag_error("replica", self._replica)
         for name, value in (("after", self._after), ("max_lag", self._max_lag)):
             if value is not None and not self._replica:
                 raise InvalidInputError(f"{name} requires replica=True", field=name)
@@ -111,7 +110,8 @@ class ReplicaRequirements:
             return "unverified"
         if not state.standby:
             return "promoted"
-        replayed, written = state.position, primary.position
+        replayed = state.position
+        written = primary.position
         if (replayed.system, state.database) != (
             written.system,
             primary.database,
@@ -165,7 +165,8 @@ class FailedWait:
 
     def note(self, seconds: float) -> None:
         if not self.would_time_out(seconds):
-            self._seconds, self._until = seconds, now() + _FAILED_WAIT_TTL_S
+            self._until = now() + _FAILED_WAIT_TTL_S
+            self._seconds = seconds
 
     def would_time_out(self, seconds: float) -> bool:
         return seconds <= self._seconds and now() < self._until
@@ -203,7 +204,8 @@ class ReplicaBackoff(Backoff):
         if current_time < self._until:
             return False
         if self._until:
-            self._until, self._on_trial = current_time + self.length, True
+            self._until = current_time + self.length
+            self._on_trial = True
         return True
 
     def fail(self, seconds: float) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.app_tables import AppTables, named, schemas
+from mesh_storage.schema.privileges.app_tables import AppRelations, named, schemas
 from mesh_storage.schema.privileges.required import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
 from mesh_storage.schema.sql_helpers import Connection, column, quoted, rows, value
 
@@ -21,7 +21,7 @@ class Relations:
 
     ours: Mapping[str, str]
     """Maps the unqualified name of each library table and sequence to its qualified name."""
-    app_owned: AppTables
+    app_owned: AppRelations
 
     @classmethod
     def find(cls, connection: Connection, namespace: str, models: Iterable[str], required: list[str]) -> Relations:
@@ -38,7 +38,7 @@ class Relations:
             raise ConfigurationError(
                 f"there is no table {not_found} among the application tables that this role can grant privileges on"
             )
-        return cls(library_relations, AppTables.find(connection, [*models, *required]))
+        return cls(library_relations, AppRelations.find(connection, [*models, *required]))
 
 
 class Role:
@@ -51,7 +51,9 @@ class Role:
     def __init__(
         self, connection: Connection, relations: Relations, name: str, on_library_tables: Grants, *, writes: bool | None
     ) -> None:
-        self._connection, self._relations, self._name = connection, relations, name
+        self._connection = connection
+        self._relations = relations
+        self._name = name
         self._library_tables = [*relations.ours.values()]
         self._anchor = relations.ours[VERSION_TABLE]
         self._needed = {
@@ -69,20 +71,25 @@ class Role:
 
     def statements(self) -> Iterator[str]:
         """Yield the statements that grant the required privileges and revoke any others on the same tables."""
-        connection, needed, grantee = self._connection, self._needed, self._grantee
+        connection = self._connection
+        needed = self._needed
+        grantee = self._grantee
         ((database, namespace, owner),) = rows(connection, _DATABASE_SCHEMA_OWNER, self._anchor)
         yield f"GRANT CONNECT ON DATABASE {database} TO {grantee}"
         yield f"GRANT USAGE ON SCHEMA {', '.join(schemas(connection, needed))} TO {grantee}"
         if self._by_default:
             yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
-        excess, optional = list[tuple[str, str]](), list[tuple[str, str]]()
+        excess = list[tuple[str, str]]()
+        optional = list[tuple[str, str]]()
         for table, privilege, grantable in rows(connection, _GRANTED, [*{*self._library_tables, *needed}], self._name):
             if not is_among(privilege, needed.get(table, ())):
                 excess.append((table, privilege))
             elif grantable:
                 optional.append((table, privilege))
         yield from (f"REVOKE {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(excess)))
-        yield from (f"REVOKE GRANT OPTION FOR {each} FROM {grantee} CASCADE" for each in clauses(by_table(optional)))
+        yield from (
+            f"REVOKE GRANT OPTION FOR {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(optional))
+        )
         yield from (f"GRANT {clause} TO {grantee}" for clause in clauses(needed))
 
     def left_by_default(self) -> Iterator[str]:
@@ -90,7 +97,8 @@ class Role:
 
         The statement covers only tables that are not known to be library tables or application tables.
         """
-        known, privileges = [*self._library_tables, *self._relations.app_owned.tables], self._by_default
+        known = [*self._library_tables, *self._relations.app_owned.tables]
+        privileges = self._by_default
         if privileges and (
             other_tables := column(
                 self._connection, _GRANTED_BY_DEFAULT, self._name, self._anchor, known, privileges, known
@@ -100,7 +108,9 @@ class Role:
 
     def check_granted(self) -> None:
         """Raise an error if a GRANT had no effect (PostgreSQL only warns), and log any excess privileges."""
-        connection, needed, role = self._connection, self._needed, self._name
+        connection = self._connection
+        needed = self._needed
+        role = self._name
         ((connects, creates),) = rows(connection, _CONNECT_AND_CREATE, role=role, table=self._anchor)
         not_found = [
             *([] if connects else ["CONNECT ON the database"]),
