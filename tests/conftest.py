@@ -10,30 +10,30 @@ import threading
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.postgres.connect import libpq_env
+from mesh_storage.testing import Databases
 from tests.citus.cluster import HAS_CLUSTER, Cluster
-from tests.support import roles
+from tests.support import both_apis, roles, sync_api
 from tests.support.redis_server import RedisServer, redis_server
 from tests.support.reusable_database import EmptiedDatabase
 from tools.citus_cluster import local_cluster
 from tools.test_matrix import find
 
-if TYPE_CHECKING:  # This module is loaded as a plugin below, so that its assertions are rewritten.
-    from mesh_storage.testing import Databases
-
 FROZEN_S = 6.0
 KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
-pytest.register_assert_rewrite("tests.support.both_apis", "tests.support.helpers")
 pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
 if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1" and HAS_CLUSTER:
     pytest_plugins.append("tests.citus.distributed_databases")
+
+open_storage = both_apis.open_storage
+shared = sync_api.shared
 
 
 def pytest_configure() -> None:
@@ -67,7 +67,8 @@ def no_settings_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: 
     for name in list(os.environ):
         if name.startswith("MESH_STORAGE_") and name not in KEPT:
             monkeypatch.delenv(name)
-    monkeypatch.chdir(tmp_path_factory.mktemp("cwd"))
+    # `mktemp` would list the directories of all earlier tests to find a free number.
+    monkeypatch.chdir(tempfile.mkdtemp(prefix="cwd", dir=tmp_path_factory.getbasetemp()))
 
 
 @pytest.fixture

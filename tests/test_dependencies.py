@@ -13,7 +13,10 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from sqlalchemy import inspect
+from sqlalchemy.orm import InstanceState
 
+from mesh_storage import Node
 from mesh_storage.embedded.server import programs
 
 ROOT = Path(__file__).parent.parent
@@ -92,6 +95,14 @@ def test_undocumented_dependency_api_still_exists(name: str) -> None:
         reduce(getattr, path.split("."), import_module(module))
     except AttributeError:
         pytest.fail(f"{name} is gone; it was for {USED[name]}")
+
+
+def test_instance_state_can_be_constructed_and_records_committed_values() -> None:
+    """models/base.py constructs a state on first use, and copies its `committed_state`. Both are undocumented."""
+    node = Node(name="old")
+    state = vars(node)["_sa_instance_state"] = InstanceState(node, inspect(Node).class_manager)
+    node.name = "new"
+    assert state.committed_state == {"name": "old"}
 
 
 @pytest.mark.parametrize("number", ["16", "18"])

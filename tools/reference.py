@@ -47,7 +47,8 @@ def models() -> list[type[Base]]:
 
 def attributes(model: type[Base]) -> str:
     """Return the Markdown for a model: a table of its attributes and a list of its relationships."""
-    hints, descriptions = typing.get_type_hints(model), docstrings(model)
+    hints = typing.get_type_hints(model)
+    descriptions = docstrings(model)
     lines = [
         f"### {model.__name__}",
         "",
@@ -113,7 +114,8 @@ def default(column: Column[Any]) -> str:
 
 def limits(column: Column[Any]) -> str:
     """Describe a column's database constraints, followed by the additional limits that the library enforces."""
-    table, found = column.table, list[str]()
+    table = column.table
+    found = list[str]()
     if list(table.primary_key) == [column]:
         found.append("primary key")
     elif column.primary_key:
@@ -172,7 +174,8 @@ def events(package: Path) -> set[Event]:
                     for key, value in zip(keyword.value.keys, keyword.value.values, strict=True)
                     if key
                 }
-                name, message = ast.literal_eval(fields.pop("event")), ast.literal_eval(call.args[0])
+                name = ast.literal_eval(fields.pop("event"))
+                message = ast.literal_eval(call.args[0])
                 found.add(Event(name, call.func.attr.upper(), message, tuple(fields)))
     return found
 

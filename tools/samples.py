@@ -36,7 +36,8 @@ def make(revision: str) -> Path:
     """Create the samples for a Git revision, and return their directory."""
     archived = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
     with tempfile.TemporaryDirectory() as temporary, closing(EmbeddedServer.temporary(version=VERSION)) as server:
-        release, made = Path(temporary, "release"), Path(temporary, "made")
+        release = Path(temporary, "release")
+        made = Path(temporary, "made")
         made.mkdir()
         with tarfile.open(fileobj=BytesIO(archived)) as archive:
             extract(archive, release)

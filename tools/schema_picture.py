@@ -10,8 +10,12 @@ from typing import Any
 from sqlalchemy import Column, Table, UniqueConstraint, make_url
 
 IN_A_ROW = 3
-WIDTH, GAP, MARGIN = 270, 60, 20
-LINE, HEADING, PADDING = 18, 26, 6
+WIDTH = 270
+GAP = 60
+MARGIN = 20
+LINE = 18
+HEADING = 26
+PADDING = 6
 STYLE = """
 text { font: 12px sans-serif; fill: #1f2328 }
 .name { font-weight: bold }
@@ -120,8 +124,10 @@ def _reference(parent: Box, key: Column[Any], child: Box, column: Column[Any]) -
     """Draw a many-to-one foreign key from a column to the key of a table on its left."""
     if child.y != parent.y or child.x <= parent.x:
         raise SystemExit(f"{child.table.name} refers to {parent.table.name}, which must be on its left")
-    start, end = parent.x + WIDTH, child.x
-    top, bottom = parent.line(key), child.line(column)
+    start = parent.x + WIDTH
+    end = child.x
+    top = parent.line(key)
+    bottom = child.line(column)
     middle = (start + end) // 2
     foot = "".join(f"M{end - 10} {bottom} L{end} {bottom + spread}" for spread in (-5, 0, 5))
     bars = "".join(f"M{start + distance} {top - 5} v10" for distance in (6, 10))

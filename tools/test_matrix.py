@@ -118,7 +118,8 @@ def is_ready(data: Path) -> bool:
 
 def main(arguments: Sequence[str]) -> int:
     own_end = arguments.index("--") if "--" in arguments else len(arguments)
-    own, for_pytest = arguments[:own_end], arguments[own_end + 1 :]
+    own = arguments[:own_end]
+    for_pytest = arguments[own_end + 1 :]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--require", action="store_true", help="fail if a version is not found")
     parser.add_argument("versions", nargs="*", metavar="VERSION", help=f"default: {', '.join(VERSIONS)}")

@@ -43,7 +43,8 @@ TESTS = (
 
 def prepare(name: str) -> Path:
     """Create or update the virtual environment for `lowest` or `newest`, and return its Python executable."""
-    home, packages = HOME / name, HOME / f"{name}.txt"
+    home = HOME / name
+    packages = HOME / f"{name}.txt"
     uv("pip", "compile", "--resolution", RESOLUTIONS[name], "--python", sys.executable, "--all-extras",
        "--group", "tests", "--upgrade", "pyproject.toml", "--output-file", str(packages))  # fmt: skip
     uv("venv", "--allow-existing", "--python", sys.executable, str(home))
@@ -60,7 +61,8 @@ def uv(*arguments: str) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     own_end = arguments.index("--") if "--" in arguments else len(arguments)
-    names, tests = arguments[:own_end] or tuple(RESOLUTIONS), arguments[own_end + 1 :] or TESTS
+    names = arguments[:own_end] or tuple(RESOLUTIONS)
+    tests = arguments[own_end + 1 :] or TESTS
     if not UV.exists():
         subprocess.run([sys.executable, "-m", "venv", UV.parent.parent], check=True)
         subprocess.run([UV.with_name("pip"), "install", "--quiet", "uv"], check=True)

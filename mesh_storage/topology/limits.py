@@ -1,4 +1,4 @@
-"""The size limits that keep an import within 2 GB of memory. docs/importing.md has the measurements."""
+"""The size limits that keep an import within 2 GB of memory. docs/importing.md lists them."""
 
 from __future__ import annotations
 

@@ -126,11 +126,11 @@ def run_at_rest(run: Run, mesh_storage_url: str, watch: Watch) -> RunAtRest:
     return run_with_storage
 
 
-async def eventually(condition: Callable[[], object], seconds: float = 10) -> None:
+async def assert_eventually(condition: Callable[[], object], seconds: float = 10) -> None:
     """Wait until `condition()` is true, and fail after `seconds` seconds."""
     deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < deadline, "it does not come about"
+        assert time.monotonic() < deadline, "the condition did not become true"
         await asyncio.sleep(0.002)
 
 
@@ -158,12 +158,12 @@ async def storage_at_rest(url: str, watch: Watch, **settings: Any) -> AsyncGener
     async with opened(url, **settings) as storage:
         yield storage
         await assert_at_rest(storage, watch)
-    await eventually(lambda: watch.connections() == 0)
+    await assert_eventually(lambda: watch.connections() == 0)
 
 
 async def assert_at_rest(storage: AsyncMeshStorage, watch: Watch) -> None:
     """Check that no transaction is open, no connection is checked out, and the whole pool can be used."""
-    await eventually(lambda: not watch.busy())
+    await assert_eventually(lambda: not watch.busy())
     deadline = time.monotonic() + 10
     while (health := await storage.health()).pool_in_use:
         assert time.monotonic() < deadline, "connections are still lent"
@@ -171,4 +171,4 @@ async def assert_at_rest(storage: AsyncMeshStorage, watch: Watch) -> None:
         for number in range(health.pool_size):
             uow = await stack.enter_async_context(storage.unit_of_work(timeout=10))
             await uow.state.put(f"at rest {number}", b"")
-    await eventually(lambda: not watch.busy() and watch.connections() <= health.pool_size)
+    await assert_eventually(lambda: not watch.busy() and watch.connections() <= health.pool_size)

@@ -57,7 +57,9 @@ def test_cached_repository_methods_match_signatures_of_original_repository(name:
 
 def test_sync_api_imports_neither_aio_package_nor_greenlet() -> None:
     imported = python(
-        "import sys, mesh_storage, mesh_storage.schema\n"
+        "import sys, mesh_storage.schema\n"
+        "from mesh_storage import MeshStorage\n"
+        "assert 'mesh_storage.sync.storage' in sys.modules\n"
         "unwanted = ('mesh_storage.aio', 'greenlet', 'sqlalchemy.ext.asyncio')\n"
         "print([name for name in sys.modules if name.startswith(unwanted)])"
     )

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from tests.aio.conftest import RunAtRest, Watch, eventually, put
+from tests.aio.conftest import RunAtRest, Watch, assert_eventually, put
 from tests.support.helpers import HOUR
 
 TTL = timedelta(seconds=0.6)
@@ -74,7 +74,7 @@ def test_async_lease_is_released_despite_repeated_cancellation(run_at_rest: RunA
             await asyncio.sleep(0)
         with suppress(asyncio.CancelledError):
             await task
-        await eventually(lambda: watch.keys() == [])
+        await assert_eventually(lambda: watch.keys() == [])
 
     run_at_rest(work)
 
@@ -106,11 +106,12 @@ def test_lease_renewal_task_ends_on_exit_or_garbage_collection(run_at_rest: RunA
         gc.collect()
         async with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1) as lease:
             assert lease.held
-            await eventually(lambda: len(background()) == 1)
+            await assert_eventually(lambda: len(background()) == 1)
 
     run_at_rest(work)
 
 
+@pytest.mark.extended
 def test_async_lease_is_lost_when_event_loop_blocks_past_ttl(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"a", ttl=TTL) as lease:
@@ -147,9 +148,9 @@ def test_async_mirror_wait_reports_changes_made_while_task_was_busy(run_at_rest:
                 group.create_task(be_slow())
                 group.create_task(be_quick())
                 await put(storage, "a")
-                await eventually(lambda: seen == ["a"])
+                await assert_eventually(lambda: seen == ["a"])
                 await put(storage, "b")
-                await eventually(lambda: seen == ["a", "b"])
+                await assert_eventually(lambda: seen == ["a", "b"])
                 go_on.set()
 
     run_at_rest(work)

@@ -16,7 +16,7 @@ import pytest
 
 from mesh_storage import ClosedError, Mesh
 from mesh_storage.aio import AsyncMeshStorage
-from tests.aio.conftest import Run, RunAtRest, Watch, each_loop, eventually, opened, put
+from tests.aio.conftest import Run, RunAtRest, Watch, assert_eventually, each_loop, opened, put
 from tests.support.processes import python
 
 pytestmark = [pytest.mark.slow, each_loop]
@@ -74,7 +74,7 @@ def test_async_storage_supports_await_async_with_and_concurrent_close(
             assert same is awaited
             assert (await same.health()).ok
             await asyncio.gather(*(same.close() for _ in range(5)))
-        await eventually(lambda: watch.connections() == 0)
+        await assert_eventually(lambda: watch.connections() == 0)
         with pytest.raises(ClosedError):
             await awaited.health()
 
@@ -93,7 +93,7 @@ def test_closing_async_storage_immediately_fails_tasks_waiting_for_connection(
             for ended in await asyncio.wait_for(asyncio.gather(*waiters, return_exceptions=True), 10):
                 assert isinstance(ended, ClosedError)
             await uow.state.put("held", b"")
-        await eventually(lambda: watch.connections() == 0)
+        await assert_eventually(lambda: watch.connections() == 0)
         assert watch.keys() == ["held"]
 
     run(main())
@@ -108,7 +108,7 @@ def test_canceled_close_still_stops_embedded_server(run: Run, tmp_path: Path) ->
         closing.cancel()
         with suppress(asyncio.CancelledError):
             await closing
-        await eventually(lambda: not (tmp_path / "data" / "postmaster.pid").exists())
+        await assert_eventually(lambda: not (tmp_path / "data" / "postmaster.pid").exists())
         with pytest.raises(ClosedError):
             await storage.health()
 
@@ -119,11 +119,11 @@ def test_canceled_close_still_stops_embedded_server(run: Run, tmp_path: Path) ->
 def test_canceled_open_leaves_no_embedded_server_running(run: Run, tmp_path: Path, begun: str) -> None:
     async def main() -> None:
         opening = asyncio.ensure_future(AsyncMeshStorage.open(f"embedded:{tmp_path}"))
-        await eventually((tmp_path / begun).exists, seconds=60)
+        await assert_eventually((tmp_path / begun).exists, seconds=60)
         opening.cancel()
         with suppress(asyncio.CancelledError):
             await (await opening).close()
-        await eventually(lambda: not (tmp_path / "control").exists(), seconds=30)
+        await assert_eventually(lambda: not (tmp_path / "control").exists(), seconds=30)
         assert not (tmp_path / "data" / "postmaster.pid").exists()
         async with AsyncMeshStorage.open(f"embedded:{tmp_path}") as storage:
             assert (await storage.health()).ok

@@ -11,13 +11,13 @@ from sqlalchemy import text
 
 from mesh_storage import MeshStorageError, Node
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork, concurrency
-from tests.aio.conftest import Run, RunAtRest, Watch, eventually, put
+from tests.aio.conftest import Run, RunAtRest, Watch, assert_eventually, put
 
 
 def test_200_tasks_share_pool_of_ten_connections(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         # Wait until the connection that checked the schema has closed.
-        await eventually(lambda: watch.connections() == 0)
+        await assert_eventually(lambda: watch.connections() == 0)
         counts = set[int]()
 
         async def write(number: int) -> None:
@@ -61,7 +61,7 @@ def test_concurrent_use_of_unit_of_work_by_two_tasks_raises_error(
             await uow.state.put("first", b"")
             with watch.locked("mesh_node_state"):
                 owner = asyncio.create_task(uow.node_states.put("n", {}))
-                await eventually(watch.waiting)
+                await assert_eventually(watch.waiting)
                 async with asyncio.timeout(2):  # The second call must fail without waiting for the first call.
                     with pytest.raises(MeshStorageError, match="two threads or tasks") as error:
                         await intrude(uow)

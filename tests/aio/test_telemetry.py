@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from mesh_storage import SerializationError, Settings, UnavailableError, aio
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.aio.instrumented_repository import STREAMS
-from tests.aio.conftest import Run, eventually, put
+from tests.aio.conftest import Run, assert_eventually, put
 from tests.support.helpers import message
 from tests.telemetry.recorder import Recorder
 
@@ -86,7 +86,7 @@ def test_async_metrics_count_retries_connections_and_pool_waits(run: Run, mesh_s
             await storage.run(work)
             async with storage.begin():
                 waiting = asyncio.create_task(put(storage, "never"))
-                await eventually(lambda: recorder.by(f"{POOL}pending_requests") == {(): 1})
+                await assert_eventually(lambda: recorder.by(f"{POOL}pending_requests") == {(): 1})
                 with pytest.raises(UnavailableError):
                     await waiting
                 assert recorder.by(f"{POOL}pending_requests") == {(): 0}

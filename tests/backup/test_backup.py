@@ -141,6 +141,7 @@ def test_backup_reports_monotonic_progress_for_each_step(
         assert any(others < each.done < total for each in steps[step]), "also within a table, not only after each"
 
 
+@pytest.mark.extended
 def test_backup_runs_parallel_pg_dump_with_password_in_environment_variable(
     saved_on: Callable[[str], Saved], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

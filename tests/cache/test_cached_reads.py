@@ -32,7 +32,6 @@ from tests.support.processes import changes_are_over, eventually
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 POLL = 0.1
@@ -280,6 +279,7 @@ def test_writes_to_uncached_tables_do_not_trigger_cache_poll(
 # Commits by other processes
 
 
+@pytest.mark.extended
 def test_cache_sees_external_commits_within_poll_interval(cached: Cached, raw: Raw) -> None:
     for n in range(4):
         assert cached.runtime_config.value("a", None) == (n - 1 if n else None)

@@ -149,6 +149,7 @@ def test_cache_works_independently_in_forked_child(mesh_storage_url: str, redis_
         assert cached.runtime_config.value("a") == 3
 
 
+@pytest.mark.extended
 def test_cache_hides_expired_entry_that_redis_still_stores(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, poll=NEVER)
     with storage.begin() as uow:

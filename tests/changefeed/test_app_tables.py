@@ -13,13 +13,11 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import Batch, CompactedError, InvalidInputError, MeshStorage, SchemaMismatchError, schema
-from tests.support import both_apis, reusable_database, roles
+from tests.support import both_apis, roles
 from tests.support.app_migrations import migrate
 from tests.support.helpers import POLL, Raw, cursor, keys, put, refused, since
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 CREATE = f"""

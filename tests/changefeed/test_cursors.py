@@ -8,14 +8,12 @@ from typing import Any
 import pytest
 
 from mesh_storage import CompactedError, InvalidInputError, MeshStorage
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.both_apis import Open
 from tests.support.helpers import POLL, Raw, cursor, keys, put, since
 from tests.support.processes import changes_are_over, eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 

@@ -16,14 +16,12 @@ from typing import Any
 import pytest
 
 from mesh_storage import ClosedError, MeshStorage, Node, Route, RoutingEntry
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.both_apis import Open, without_pooler
 from tests.support.helpers import END_OTHER_SESSIONS, POLL, Raw, refused
 from tests.support.processes import eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 MANY = 1500
@@ -140,6 +138,7 @@ def test_mirror_with_prefix_contains_only_matching_keys(storage: MeshStorage) ->
         assert {key: entry.value for key, entry in config.items()} == {"gossip.fanout": 3}
 
 
+@pytest.mark.extended
 def test_mirror_readers_see_consistent_snapshot_during_large_changes(storage: MeshStorage) -> None:
     """Each transaction writes its sequence number to all entries, and its changes span several batches."""
 

@@ -18,11 +18,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from mesh_storage import Batch, MeshStorage
-from tests.support import reusable_database
 from tests.support.helpers import undone
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 
 pytestmark = pytest.mark.slow
 

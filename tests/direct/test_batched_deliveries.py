@@ -7,13 +7,12 @@ import pytest
 
 from mesh_storage import ConflictError, InvalidInputError
 from mesh_storage.batching.operation import MAX_VALUE_SIZE
-from tests.support import batches, both_apis, reusable_database
+from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, started
 from tests.support.helpers import executed, message
 from tests.support.processes import eventually
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 always_batched = batches.always_batched
 pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]
 
@@ -106,6 +105,7 @@ def wait_for_polls(number):
 
 
 @pytest.mark.usefixtures("_only_the_cursor")
+@pytest.mark.extended
 def test_long_polls_find_deliveries_that_commit_late(storage):
     with storage.begin() as before, storage.begin() as during:
         before.messages.send(message(1, "p"))
@@ -120,6 +120,7 @@ def test_long_polls_find_deliveries_that_commit_late(storage):
 
 
 @pytest.mark.usefixtures("_only_the_cursor")
+@pytest.mark.extended
 def test_long_poll_finds_a_delivery_whose_claim_is_rolled_back_or_whose_key_is_unblocked(storage):
     for number in (1, 2):
         storage.messages.send(message(number), key="k")

@@ -23,7 +23,7 @@ from mesh_storage import (
 )
 from mesh_storage.batching.operation import MAX_VALUE_SIZE
 from mesh_storage.sync.direct.batch_queue import MAX_BATCH_SIZE
-from tests.support import batches, both_apis, reusable_database
+from tests.support import batches, reusable_database
 from tests.support.batches import batched, outcomes, started
 from tests.support.both_apis import unwrapped, without_pooler
 from tests.support.helpers import at_once, executed, in_order, message, node, opened, trigger
@@ -31,7 +31,6 @@ from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 always_batched = batches.always_batched
 
 pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]
@@ -226,6 +225,7 @@ def test_locked_rows_block_only_their_own_callers(storage: MeshStorage, mesh_sto
             assert all(future.result(30) for future in futures)
 
 
+@pytest.mark.extended
 def test_calls_for_a_locked_row_hit_the_lock_timeout_concurrently(open_storage, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, lock_timeout=0.3) as storage, psycopg.connect(mesh_storage_url) as blocker:
         blocker.execute(LOCKS["state.put"].format(1))
@@ -273,6 +273,7 @@ def gate(raw, mesh_storage_url: str) -> Iterator[psycopg.Connection]:
 SLEEPING = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
 
 
+@pytest.mark.extended
 def test_call_that_times_out_in_flight_has_an_unknown_outcome_and_keeps_its_order(storage: MeshStorage, gate) -> None:
     patient, hasty = storage.with_options(timeout=30), storage.with_options(timeout=1.5)
     with batched(storage, [partial(patient.state.put, "a", b""), partial(hasty.state.put, "b", b"1")]) as (kept, lost):
@@ -337,6 +338,7 @@ def test_batch_does_not_change_the_lock_timeout_of_its_connection(open_storage, 
         assert time.monotonic() - begun >= 0.5
 
 
+@pytest.mark.extended
 def test_only_written_calls_report_a_commit_that_the_standby_has_not_confirmed(tmp_path) -> None:
     def set_standby(name: str) -> None:
         admin.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")

@@ -22,12 +22,11 @@ from hypothesis.stateful import (
 from mesh_storage import MeshStorageError, Message
 from mesh_storage.batching.operation import MAX_VALUE_SIZE
 from mesh_storage.testing import Databases
-from tests.support import batches, both_apis, reusable_database
+from tests.support import batches, reusable_database
 from tests.support.batches import outcomes
 from tests.support.helpers import message, opened
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 always_batched = batches.always_batched
 
 
@@ -125,6 +124,7 @@ def described(outcome: Any) -> Any:
 
 @pytest.mark.one_server
 @pytest.mark.usefixtures("always_batched")
+@pytest.mark.extended
 def test_batched_calls_are_equivalent_to_unbatched_calls(
     open_storage, mesh_storage_url: str, mesh_storage_databases: Databases
 ) -> None:

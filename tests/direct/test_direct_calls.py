@@ -29,7 +29,6 @@ from tests.support.processes import eventually
 from tests.support.repository_calls import METHODS, REPOSITORIES, fill, message, node
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 NEED_A_TRANSACTION = {"meshes.first", "nodes.first", "routes.first", "state.check"}

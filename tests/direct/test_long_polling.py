@@ -17,7 +17,6 @@ from tests.support.helpers import executed, message, refused
 from tests.support.processes import eventually
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
@@ -73,6 +72,7 @@ def test_repeated_long_poll_sends_no_claim_until_a_delivery_is_due(storage: Mesh
         assert len(future.result(30)) == 1
 
 
+@pytest.mark.extended
 def test_wait_is_not_limited_by_the_timeout_of_a_view(storage: MeshStorage) -> None:
     storage.messages.send(message(1), delay=1.2)
     assert len(storage.with_options(timeout=1).messages.claim("b", wait=600)) == 1

@@ -10,7 +10,7 @@ import pytest
 
 from mesh_storage import Settings, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
-from tests.support import batches, both_apis, reusable_database
+from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, waiting_calls
 from tests.support.both_apis import without_pooler
 from tests.support.helpers import executed, in_order, listening, logged, message, opened, trigger
@@ -18,7 +18,6 @@ from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 always_batched = batches.always_batched
 pytestmark = [pytest.mark.usefixtures("always_batched"), pytest.mark.one_server]
 
@@ -35,6 +34,7 @@ def run(url, body, **settings):
     asyncio.run(main())
 
 
+@pytest.mark.extended
 def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
     async def body(storage):
         async with storage.begin():
@@ -45,6 +45,7 @@ def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
 
 
 @pytest.mark.parametrize("within", [None, 60])
+@pytest.mark.extended
 def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storage_url, within):
     async def body(storage):
         messages = storage.with_options(within=within).messages
@@ -80,6 +81,7 @@ def test_abandoned_batch_is_cancelled(mesh_storage_url, raw):
         assert raw.execute(SLEEPING).fetchall() == []
 
 
+@pytest.mark.extended
 def test_stalled_batches_do_not_block_later_calls(open_storage, mesh_storage_url, raw):
     with trigger(raw, STALL, ON_PUT), open_storage(mesh_storage_url) as storage, ThreadPoolExecutor(2) as threads:
         for number in (1, 2):
@@ -119,6 +121,7 @@ def test_long_poll_outlasts_the_timeout_of_its_view_while_the_pool_is_busy(open_
 
 
 @without_pooler
+@pytest.mark.extended
 def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url, tmp_path, caplog):
     caplog.set_level("INFO", "mesh_storage")
     with (
@@ -162,12 +165,14 @@ def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_sto
         assert (raised.value.committed, raw.execute("SELECT last_value FROM calls").fetchone()) == ("unknown", (3,))
 
 
+@pytest.mark.extended
 def test_within_retries_a_write_that_timed_out_in_its_batch(open_storage, mesh_storage_url, raw):
     body = "IF nextval('calls') = 1 THEN PERFORM pg_sleep(60); END IF; RETURN NEW;"
     with trigger(raw, body, ON_PUT), open_storage(mesh_storage_url) as storage:
         assert storage.with_options(within=30, timeout=1).state.put("a", b"").key == "a"
 
 
+@pytest.mark.extended
 def test_cancelled_write_that_the_network_delays_keeps_its_key(mesh_storage_url, tmp_path):
     async def body(storage):
         await storage.state.put("k", b"")
@@ -193,6 +198,7 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 
 @pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
 @pytest.mark.parametrize(("own", "expected"), [(10, 250), (11, 11)], ids=["default", "set by the application"])
+@pytest.mark.extended
 def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
     async def body(storage):
         polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(10_002)]

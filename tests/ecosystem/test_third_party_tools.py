@@ -45,9 +45,14 @@ class Kept(sentry_sdk.transport.Transport):  # sends nothing
         self.envelopes.append(envelope)
 
 sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=Kept, traces_sample_rate=1.0)
-use(sys.argv[1])
-asyncio.run(use_async(sys.argv[1]))
-print("done")
+with sentry_sdk.start_span(name="request"):
+    use(sys.argv[1])
+    asyncio.run(use_async(sys.argv[1]))
+sentry_sdk.flush()
+items = [item for envelope in Kept.envelopes for item in envelope.items if item.type == "span"]
+spans = [span for item in items for span in item.payload.json["items"] if "db.query.text" in span["attributes"]]
+statements = [span["name"].split() for span in spans]
+print([words[0] for words in statements if "nodes" in words])
 """
 OPENTELEMETRY = """
 from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
@@ -74,10 +79,12 @@ def run(program: str, url: str) -> str:
     return done.stdout.strip()
 
 
-def test_library_works_with_default_sentry_integration(mesh_storage_url: str) -> None:
-    assert run(SENTRY, mesh_storage_url) == "done"
+@pytest.mark.extended
+def test_default_sentry_integration_traces_sync_and_async_statements(mesh_storage_url: str) -> None:
+    assert run(SENTRY, mesh_storage_url) == str(["INSERT", "INSERT", "SELECT"])
 
 
+@pytest.mark.extended
 def test_opentelemetry_sqlalchemy_instrumentation_traces_sync_and_async_statements(mesh_storage_url: str) -> None:
     assert run(OPENTELEMETRY, mesh_storage_url) == str([("INSERT", "UNSET"), ("INSERT", "ERROR"), ("SELECT", "UNSET")])
 
@@ -89,6 +96,7 @@ def columns_of(model: type) -> dict[str, list[str]]:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.extended
 def test_sqladmin_lists_shows_and_edits_library_models(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
     from sqladmin import Admin, ModelView
     from starlette.testclient import TestClient  # This import emits a warning.

@@ -10,11 +10,10 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, UnitOfWork
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.helpers import refused
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 unchanged = sync_api.unchanged
 uow = sync_api.uow

@@ -12,14 +12,12 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, Mesh, MeshStorage, Node, NotFoundError, Route, StateEntry, UnitOfWork
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw
 from tests.support.processes import changes_are_over, eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 unchanged = both_apis.unchanged
 uow = both_apis.uow

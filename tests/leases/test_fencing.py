@@ -28,7 +28,6 @@ from tests.support.processes import eventually
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 TTL = timedelta(seconds=0.6)
@@ -144,6 +143,7 @@ def test_lease_is_checked_on_every_commit_of_unit_of_work(storage: MeshStorage, 
         assert [entry.destination for entry in uow.routing_table.stream()] == ["first"]
 
 
+@pytest.mark.extended
 def test_fenced_transaction_can_outlast_ttl_while_lease_is_renewed(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
         by_begin(storage, lease, lambda: time.sleep(2 * TTL.total_seconds()))

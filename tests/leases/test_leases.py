@@ -23,7 +23,6 @@ from tests.support.processes import eventually
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 TTL = timedelta(seconds=0.6)
@@ -58,6 +57,7 @@ def test_lease_is_stored_as_state_entry_and_deleted_on_release(storage: MeshStor
         assert again.token > lease.token
 
 
+@pytest.mark.extended
 def test_lease_is_renewed_until_with_block_ends(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=TTL) as lease:
         first = stored(storage)
@@ -80,6 +80,7 @@ def test_lease_clock_includes_time_while_machine_is_suspended(
         assert not lease.held
 
 
+@pytest.mark.extended
 def test_lease_expires_on_time_when_renewal_is_blocked(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -114,6 +115,7 @@ def test_lease_acquisition_waits_for_full_timeout_before_failing(storage: MeshSt
         assert time.monotonic() - begun >= 0.5
 
 
+@pytest.mark.extended
 def test_slow_poll_does_not_end_lease_wait_early(storage: MeshStorage, mesh_storage_url: str) -> None:
     with storage.lease("lead", b"1", ttl=30), psycopg.connect(mesh_storage_url) as raw:
         raw.execute("LOCK mesh_state")
@@ -169,6 +171,7 @@ def test_lease_is_reported_lost_when_overwritten_deleted_or_expired(
     assert not any("secret" in str(vars(each)) for each in caplog.records)
 
 
+@pytest.mark.extended
 def test_lease_logs_acquire_and_release_but_not_single_statement_renewals(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -209,6 +212,7 @@ def test_failed_lease_release_neither_raises_nor_hides_block_exception(
         assert not lease.held
 
 
+@pytest.mark.extended
 def test_closing_storage_stops_lease_renewal(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -224,6 +228,7 @@ def test_closing_storage_stops_lease_renewal(
             pass
 
 
+@pytest.mark.extended
 def test_lease_works_while_connection_pool_is_exhausted(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage, storage.begin() as uow:
         uow.state.put("k", b"the only connection is in use")
@@ -267,6 +272,7 @@ def test_state_check_rejects_write_with_stale_fencing_token(storage: MeshStorage
     assert stored(storage, "written").value == b"by the next"
 
 
+@pytest.mark.extended
 def test_stalled_transaction_of_lease_holder_is_terminated_to_allow_takeover(
     open_storage: Open, mesh_storage_url: str
 ) -> None:

@@ -14,13 +14,11 @@ import pytest
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.cli import main
 from mesh_storage.kv.task_schedule import LEASE_PREFIX, SCHEDULE_PREFIX, TaskSchedule
-from tests.support import both_apis
 from tests.support.both_apis import unwrapped, without_pooler
 from tests.support.helpers import executed, logged, refused
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
-open_storage = both_apis.open_storage
 HOUR = 3600
 
 
@@ -86,6 +84,7 @@ def test_missed_runs_become_one_run_and_a_shorter_interval_applies_at_once(stora
         assert has_run(storage, 2)
 
 
+@pytest.mark.extended
 def test_failed_run_is_rolled_back_logged_retried_and_listed(storage, mesh_storage_url, caplog, capsys):
     errors = [ValueError("secret")]
 
@@ -114,6 +113,7 @@ def test_backoff_is_at_most_the_interval_and_leaves_the_task_overdue(failures):
     assert schedule.due == 50
 
 
+@pytest.mark.extended
 def test_work_may_make_direct_calls_and_exceed_the_idle_timeout(open_storage, mesh_storage_url, raw):
     idle = """SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'
         AND state_change < now() - interval '1.2 s'"""

@@ -10,13 +10,11 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import SerializationError, UnavailableError
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.helpers import HOUR, claim, consume_all, dead, ids, logged, send, stored
 from tests.support.processes import eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 ROWS = "SELECT message_id, state, attempts FROM mesh_deliveries ORDER BY message_id"
@@ -53,6 +51,7 @@ def test_batches_respect_size_and_ordering_keys_even_if_handler_empties_list(sto
 
 
 @pytest.mark.parametrize(("concurrency", "max_attempts"), [(1, 1), (3, 2)])
+@pytest.mark.extended
 def test_failed_batch_dead_letters_only_failing_delivery(storage, caplog, concurrency, max_attempts):
     def handle(_, deliveries):
         if "m-3" in ids(deliveries):

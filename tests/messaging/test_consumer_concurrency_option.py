@@ -7,17 +7,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
+import pytest
 from sqlalchemy import text
 
 from mesh_storage import Delivery, MeshStorage, NodeState, UnavailableError, UnitOfWork
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.both_apis import Open
 from tests.support.helpers import EMPTY, Raw, backlog, claim, consume_all, send
 from tests.support.processes import eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
@@ -97,6 +96,7 @@ def test_deliveries_with_repeatedly_expired_leases_are_retried_one_at_a_time(sto
     assert attempts == [[2, 2, 3], [2, 3], [3]]
 
 
+@pytest.mark.extended
 def test_stopping_consumer_waits_for_running_handlers_and_extends_their_leases(storage: MeshStorage, raw: Raw) -> None:
     begun, go_on, stop = threading.Barrier(3), threading.Event(), threading.Event()
 

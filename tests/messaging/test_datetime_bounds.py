@@ -9,7 +9,6 @@ from tests.support import both_apis
 from tests.support.helpers import message, refused
 
 # Shared fixtures
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 

@@ -10,12 +10,10 @@ from typing import Any
 import pytest
 
 from mesh_storage import AlreadyExistsError, ConflictError, Delivery, MeshStorage, MeshStorageError, Message
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.helpers import EMPTY, Raw, backlog, claim, dead, ids, in_order, message, send, settle
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 LEASE = timedelta(seconds=30)

@@ -17,11 +17,9 @@ from sqlalchemy import text
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, NotFoundError
 from mesh_storage.messaging.types import State
-from tests.support import sync_api
 from tests.support.helpers import HOUR
 
 # Shared fixtures
-shared = sync_api.shared
 
 pytestmark = pytest.mark.slow
 

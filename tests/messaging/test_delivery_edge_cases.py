@@ -14,13 +14,12 @@ from sqlalchemy import text
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.scan_hints import BEGINNING, LowWaterMarks
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.helpers import Raw, claim, message, send, take
 from tests.support.keyed_repositories import entries_read
 from tests.support.processes import eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 unchanged = sync_api.unchanged
 uow = sync_api.uow

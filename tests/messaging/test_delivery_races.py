@@ -11,13 +11,12 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage, Message, UnitOfWork
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.helpers import claim, message, send, take
 from tests.support.processes import eventually
 from tests.support.races import against
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 
 

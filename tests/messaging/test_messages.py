@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from mesh_storage import AlreadyExistsError, MeshStorage, Message, UnitOfWork
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.helpers import ids, listed
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 unchanged = sync_api.unchanged
 uow = sync_api.uow

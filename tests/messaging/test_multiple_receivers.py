@@ -10,13 +10,11 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.helpers import EMPTY, HOUR, Raw, at_once, backlog, claim, ids, message, pages, send, settle
 from tests.support.processes import eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 FLEET = [f"n-{number}" for number in range(1000)]

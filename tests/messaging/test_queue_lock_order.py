@@ -12,14 +12,12 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, NotFoundError, UnitOfWork
-from tests.support import reusable_database
 from tests.support.helpers import HOUR, Raw, claim, ids, in_order, message, opened, send, settle
 from tests.support.processes import eventually
 from tests.support.races import against, waiting
 from tests.support.repository_calls import Work
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 
 pytestmark = pytest.mark.one_server  # A distributed database cannot lock rows of several shards in a fixed order.
 
@@ -79,6 +77,7 @@ def random_removal(choose: random.Random, names: list[str], leased: list[Deliver
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.extended
 def test_random_concurrent_queue_operations_never_deadlock_or_deliver_twice(
     storage: MeshStorage, raw: Raw, seed: int
 ) -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
 from mesh_storage.messaging import receipts
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.helpers import (
     EMPTY,
     Raw,
@@ -30,8 +30,6 @@ from tests.support.helpers import (
 from tests.support.processes import eventually
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
@@ -179,6 +177,7 @@ def test_claim_skips_expired_deliveries_and_returns_next_with_same_key(storage: 
     assert (results(storage, 3), in_order(storage)) == ([("b", "done", b"in time")], [["m-4"]])
 
 
+@pytest.mark.extended
 def test_delayed_or_retried_delivery_stops_blocking_key_when_it_expires(storage: MeshStorage) -> None:
     send(storage, 1, key="k", expires=0.05, delay=600)
     send(storage, 2, key="k", expires=2)

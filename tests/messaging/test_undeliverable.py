@@ -10,13 +10,10 @@ from typing import Any
 import pytest
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
-from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw, backlog, claim, executed, ids, in_order, message, send
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 
 SPOIL = {
     "expired": "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id LIKE 'm-1%'",

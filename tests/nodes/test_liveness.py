@@ -17,7 +17,6 @@ from tests.support.helpers import POLL, Raw, at_once
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 MINUTE = timedelta(minutes=1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
@@ -32,6 +33,7 @@ def row(person: Any) -> list[Any]:
     return [*(getattr(person, name) for name in NAMES), person.changed is None]
 
 
+@pytest.mark.extended
 def test_repository_matches_plain_session_under_random_operations(url: str, mesh_storage_databases: Databases) -> None:
     class Machine(RuleBasedStateMachine):
         def __init__(self) -> None:

@@ -153,6 +153,7 @@ def test_abandoned_connection_attempt_closes_its_socket(
         gc.enable()
 
 
+@pytest.mark.extended
 def test_connect_skips_unresponsive_host_and_tries_it_last_next_time(
     opens: Open, door: Door, frozen_port: int, through: Through
 ) -> None:
@@ -171,6 +172,7 @@ def test_connect_starts_with_next_host_after_timed_out_attempt(door: Door, froze
             put(storage)
 
 
+@pytest.mark.extended
 def test_connect_skips_unresponsive_address_of_multi_address_hostname(
     door: Door, through: Through, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +188,7 @@ def test_connect_skips_unresponsive_address_of_multi_address_hostname(
                 put(storage)
 
 
+@pytest.mark.extended
 def test_connect_skips_unresponsive_host_listed_in_service_file(
     door: Door, frozen_port: int, through: Through, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,6 +201,7 @@ def test_connect_skips_unresponsive_host_listed_in_service_file(
         put(storage)
 
 
+@pytest.mark.extended
 def test_connect_keeps_waiting_for_slow_host_while_trying_others(
     door: Door, frozen_port: int, through: Through
 ) -> None:

@@ -38,6 +38,7 @@ def test_psycopg_wait_function_signatures_are_unchanged(ours: type, theirs: type
         assert list(inspect.signature(function).parameters) == ["gen", "fileno", "interval", "timeout"]
 
 
+@pytest.mark.extended
 def test_response_timeout_applies_to_each_statement_separately(connection: DeadlineConnection) -> None:
     connection.response_timeout = 0.5
     for _ in range(3):

@@ -17,7 +17,6 @@ from tests.support.helpers import node
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 Listen = Callable[..., None]

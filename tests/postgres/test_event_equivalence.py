@@ -13,7 +13,6 @@ from tests.support import both_apis, reusable_database
 from tests.support.helpers import listening, logged
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 pytestmark = both_apis.without_pooler
 
@@ -194,6 +193,7 @@ def test_lost_connection_fires_the_same_events_as_on_an_engine(compare):
     assert sorted(heard) == sorted(expected)
 
 
+@pytest.mark.extended
 def test_each_event_also_fires_without_other_listeners(compare):
     def scenario(side, raw):
         for part in (direct_calls, several_transactions, savepoints, failed_statement):

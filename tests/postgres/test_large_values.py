@@ -55,6 +55,7 @@ def test_value_of_the_maximum_size_is_stored_and_read_back(storage):
 
 
 @pytest.mark.parametrize("path", ["first", "prepared", "session", "executemany"])
+@pytest.mark.extended
 def test_large_statement_is_sent_in_a_few_writes(storage, monkeypatch, path):
     value = bytes(24 * MIB)
     with storage.begin() as uow:
@@ -71,6 +72,7 @@ def test_large_statement_is_sent_in_a_few_writes(storage, monkeypatch, path):
     assert 1 <= len(flushes) < 30  # A non-blocking socket needs more than 100 writes for a value of this size.
 
 
+@pytest.mark.extended
 def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatch):
     started = []
     original = large_sends._flush_without_gil
@@ -86,6 +88,7 @@ def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatc
     assert storage.run(lambda uow: uow.state.find("large")) is None
 
 
+@pytest.mark.extended
 def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_url):
     command = [sys.executable, "-m", "tests.postgres.oversized_input", mesh_storage_url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -29,7 +29,7 @@ from mesh_storage import (
     schema,
 )
 from mesh_storage.aio import AsyncMeshStorage
-from tests.aio.conftest import eventually
+from tests.aio.conftest import assert_eventually
 from tests.postgres.conftest import Admin, sessions, setting
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
@@ -228,7 +228,7 @@ def test_cancelled_task_does_not_leak_pgbouncer_session(mesh_storage_url: str, a
                 await holder.state.put("k", b"held")
                 task = asyncio.create_task(work())
                 await begun.wait()
-                await eventually(waiting)
+                await assert_eventually(waiting)
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await task  # Cancellation completes while the holder still has its session and its lock.

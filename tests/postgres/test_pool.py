@@ -224,6 +224,7 @@ def test_response_timeout_is_derived_from_statement_timeout_option(options: str,
     assert response_timeout(Settings(), Server({"options": options})) == seconds
 
 
+@pytest.mark.extended
 def test_run_retries_until_within_deadline_expires(storage: MeshStorage) -> None:
     failures = 7  # This is more than the default of five attempts without `within`.
 
@@ -267,6 +268,7 @@ def test_sqlalchemy_session_errors_are_wrapped_in_library_error(storage: MeshSto
         uow.session.execute(text("SELECT :missing"))
 
 
+@pytest.mark.extended
 def test_child_forked_without_python_hooks_opens_new_connections(mesh_storage_url: str) -> None:
     program = f"""
 import ctypes, os

@@ -16,7 +16,6 @@ from tests.support.helpers import Raw
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 ROUNDS = 8  # psycopg prepares a statement after five executions.

@@ -249,6 +249,7 @@ def test_repair_reports_read_only_database(mesh_storage_url: str, admin: Admin) 
         schema.repair(mesh_storage_url)
 
 
+@pytest.mark.extended
 def test_timeout_takes_precedence_over_longer_database_transaction_timeout(mesh_storage_url: str, admin: Admin) -> None:
     if admin.info.server_version < 170_000:
         pytest.skip("this PostgreSQL has no transaction_timeout")

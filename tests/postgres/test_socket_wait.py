@@ -74,6 +74,7 @@ def test_socket_waiter_waits_until_socket_is_readable_or_writable(loop: Any) -> 
 
 
 @LOOPS
+@pytest.mark.extended
 def test_socket_waiter_applies_separate_timeout_to_each_wait(loop: Any) -> None:
     async def run() -> None:
         async with pair() as (readiness, own, other):
@@ -109,6 +110,7 @@ def open_files() -> int:
 
 
 @LOOPS
+@pytest.mark.extended
 def test_closed_async_storage_and_lost_connections_leak_no_file_descriptors(
     loop: Any, mesh_storage_url: str, admin: Admin
 ) -> None:

@@ -13,7 +13,6 @@ from mesh_storage.postgres.sql_log import log_statement
 from tests.support import both_apis, reusable_database
 
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 

@@ -13,11 +13,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
-from tests.support import sync_api
 from tests.support.helpers import LAST, undone
 
 # Shared fixtures
-shared = sync_api.shared
 
 pytestmark = pytest.mark.slow
 

@@ -23,7 +23,6 @@ from tests.support.helpers import LAST, Raw
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 unchanged = both_apis.unchanged
 uow = both_apis.uow

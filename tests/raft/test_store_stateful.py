@@ -13,11 +13,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, Snapshot
-from tests.support import sync_api
 from tests.support.helpers import LAST, undone
 
 # Shared fixtures
-shared = sync_api.shared
 
 pytestmark = pytest.mark.slow
 

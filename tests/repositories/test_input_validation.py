@@ -16,10 +16,8 @@ from mesh_storage import InvalidInputError, MeshStorage, Message, UnitOfWork
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import public_name
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
-from tests.support import sync_api
 
 # Shared fixtures
-shared = sync_api.shared
 
 A, B = f"node_{'0' * 26}", f"node_{'1' * 26}"
 STATUS = ["lost", "", "STATUS_lost", "STATUS_", "STATUS_UP\n", "STATUS_ÄNDERUNG", f"STATUS_{'X' * 249}", 5]
@@ -152,6 +150,7 @@ def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
         assert now % 1 > 0.5
 
 
+@pytest.mark.extended
 def test_oversized_json_is_rejected_before_encoding(shared: MeshStorage) -> None:
     value = {"text": "x" * 2**28}
     with shared.unit_of_work() as uow:

@@ -28,7 +28,6 @@ from mesh_storage import (
 from tests.support import sync_api
 
 # Shared fixtures
-shared = sync_api.shared
 unchanged = sync_api.unchanged
 uow = sync_api.uow
 

@@ -12,12 +12,11 @@ from typing import Any
 import pytest
 
 from mesh_storage import MeshStorage, NotFoundError, UnitOfWork, testing
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.helpers import pages
 from tests.support.keyed_repositories import KINDS, every_kind, key_of, keys_of
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 unchanged = sync_api.unchanged
 uow = sync_api.uow

@@ -11,13 +11,11 @@ from sqlalchemy import DateTime, inspect, select, text
 from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import attribute_names, table_of
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.helpers import Raw
 from tests.support.keyed_repositories import FACTORIES
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 unchanged = both_apis.unchanged
 uow = both_apis.uow

@@ -21,13 +21,12 @@ from mesh_storage.messaging.types import State
 from mesh_storage.postgres.prepared import Prepared
 from mesh_storage.testing import Databases
 from mesh_storage.util import clock
-from tests.support import batches, reusable_database
+from tests.support import batches
 from tests.support.helpers import opened
 from tests.support.processes import eventually
 from tests.support.repository_calls import DAY, METHODS, Work, compact, fill, id_of, message, version
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 always_batched = batches.always_batched
 
 pytestmark = pytest.mark.one_server  # In a distributed database, the relevant query plans are on the shards.
@@ -548,6 +547,7 @@ def test_prepared_plan_is_kept_for_one_minute_unless_it_slows_down() -> None:
     assert prepared.outdated_at <= clock.now() + 1
 
 
+@pytest.mark.extended
 def test_prepared_statement_switches_to_index_scan_after_table_grows(mesh_storage_url: str) -> None:
     scans = text("SELECT seq_scan FROM pg_stat_xact_user_tables WHERE relname = 'mesh_node_state'")
     rows = "INSERT INTO mesh_node_state (node_id, state) SELECT n, '1' FROM generate_series({}) n"

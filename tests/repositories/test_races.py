@@ -22,13 +22,12 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.testing import MeshFactory, NodeFactory
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.helpers import LAST, message
 from tests.support.races import ROUNDS, against, race
 from tests.support.repository_calls import Work
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 
 

@@ -24,13 +24,12 @@ from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.aio.postgres.deadline_connection import AsyncDeadlineConnection
 from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.testing import Databases
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.both_apis import Open, opener
 from tests.support.processes import eventually
 from tests.support.repository_calls import METHODS, REPOSITORIES, Cost, Work, fill, message
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
 
 ANSWER = rb"\tB\t\d+\t(?:ReadyForQuery|CopyInResponse)\b"

@@ -6,12 +6,10 @@ import inspect
 
 from mesh_storage import Mesh, MeshStorage, UnitOfWork
 from mesh_storage.sync import repositories
-from tests.support import both_apis, reusable_database
+from tests.support import both_apis
 from tests.support.helpers import message, refused
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 unchanged = both_apis.unchanged
 uow = both_apis.uow

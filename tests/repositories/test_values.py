@@ -13,13 +13,11 @@ from hypothesis import strategies as st
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, UnitOfWork
 from mesh_storage.testing import MessageFactory, NodeFactory
-from tests.support import reusable_database, sync_api
+from tests.support import sync_api
 from tests.support.keyed_repositories import KINDS, key_of
 
 # Shared fixtures
-mesh_storage_url = reusable_database.mesh_storage_url
 mesh_storage = sync_api.mesh_storage
-shared = sync_api.shared
 unchanged = sync_api.unchanged
 uow = sync_api.uow
 

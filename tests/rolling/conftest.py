@@ -16,8 +16,9 @@ from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
 from tools.archives import extract
 
-COMMIT, HEAD = "8f5c98c", "0028"
-"""The commit and head revision of the previous release. Update this line after each release."""
+RELEASES = {"0.1.0": ("8f5c98c", "0028"), "0.2.0": ("0b23817", "0030")}
+"""The commit and head revision of each earlier release, oldest first."""
+COMMIT, HEAD = [*RELEASES.values()][-1]
 PROGRAMS = Path(__file__).parent / "programs"
 
 
@@ -47,10 +48,24 @@ class Release:
         return process.returncode, said
 
 
+@pytest.fixture(scope="session", params=RELEASES)
+def version(request: pytest.FixtureRequest) -> str:
+    """Return the version of each earlier release in turn."""
+    return request.param
+
+
 @pytest.fixture(scope="session")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """Return the previous release."""
-    return taken(COMMIT, tmp_path_factory.mktemp("release"))
+def release(version: str, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """Return a checkout of the release."""
+    commit, _ = RELEASES[version]
+    return taken(commit, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture
+def head(version: str) -> str:
+    """Return the head revision of the release."""
+    _, revision = RELEASES[version]
+    return revision
 
 
 def taken(commit: str, path: Path) -> Release:
@@ -60,7 +75,9 @@ def taken(commit: str, path: Path) -> Release:
         ["git", "archive", f"--output={archive}", commit], cwd=ROOT, capture_output=True, text=True, check=False
     )
     if taken.returncode:
-        pytest.skip(f"the release of {commit} is not in the history of this checkout: {taken.stderr.strip()}")
+        # Hosted CI makes shallow clones by default, where skipping would silently disable these tests.
+        stop = pytest.fail if os.environ.get("CI") else pytest.skip
+        stop(f"commit {commit} is not in this checkout; run git fetch --unshallow ({taken.stderr.strip()})")
     with tarfile.open(archive) as files:
         extract(files, path)
     return Release(path)

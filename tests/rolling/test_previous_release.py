@@ -13,10 +13,23 @@ from mesh_storage import Mesh, MeshStorage, backup, schema
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
-from tests.rolling.conftest import COMMIT, HEAD, PROGRAMS, Release, taken
+from tests.rolling.conftest import PROGRAMS, Release, taken
 from tests.support.schema_helpers import execute, rows, server
 
-CONTRACT = ("repositories", "versions", "deliveries", "transactions")
+pytestmark = pytest.mark.extended
+
+CONTRACT = {
+    "0.1.0": [
+        f"tests/contract/test_contract_{name}.py" for name in ("repositories", "versions", "deliveries", "transactions")
+    ],
+    "0.2.0": [
+        "tests/repositories/test_keyed_repositories.py",
+        "tests/kv/test_versions_and_expiry.py",
+        "tests/messaging/test_deliveries.py",
+        "tests/transactions/test_unit_of_work.py",
+    ],
+}
+"""The tests of each release's core behavior. The paths are in the release's commit, not in this checkout."""
 
 
 def test_current_schema_keeps_all_objects_used_by_previous_release(mesh_storage_url: str, release: Release) -> None:
@@ -39,13 +52,13 @@ def test_previous_release_cli_accepts_upgraded_schema(mesh_storage_url: str, rel
 
 
 def test_previous_release_works_with_names_that_are_unique_per_mesh(
-    mesh_storage_url: str, release: Release, url: str, tmp_path: Path
+    mesh_storage_url: str, release: Release, head: str, url: str, tmp_path: Path
 ) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         storage.meshes.add_many([Mesh(name="east"), Mesh(name="west")])
     assert release.run(mesh_storage_url, PROGRAMS / "register_nodes.py") == (0, "nodes_node_name_key\nambiguous\n")
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")[0] == 0
-    schema.downgrade(HEAD, mesh_storage_url, discard=True)
+    schema.downgrade(head, mesh_storage_url, discard=True)
     for target in (url, url, mesh_storage_url):  # An empty database, the current schema, and the previous schema.
         backup.restore(server(target), tmp_path / "backup", overwrite=True)
         assert rows(target, "SELECT node_name FROM nodes") == [("gw",), ("gw",)]
@@ -71,9 +84,11 @@ def test_first_release_recognizes_schema_after_downgrade_to_0009(mesh_storage_ur
         assert storage.health().ok
 
 
-def test_previous_release_can_migrate_schema_after_downgrade(mesh_storage_url: str, release: Release) -> None:
-    schema.downgrade(HEAD, mesh_storage_url)
-    for revision in ("0012", "0013", HEAD):
+def test_previous_release_can_migrate_schema_after_downgrade(
+    mesh_storage_url: str, release: Release, head: str
+) -> None:
+    schema.downgrade(head, mesh_storage_url)
+    for revision in ("0012", "0013", head):
         direction = "downgrade" if revision == "0012" else "upgrade"
         assert release.run(mesh_storage_url, "-m", "alembic", direction, revision)[0] == 0
         with psycopg.connect(mesh_storage_url) as connection:
@@ -111,7 +126,7 @@ def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
         backup.restore(server(target), tmp_path / "incomplete", overwrite=True)
         (record,) = [record for record in caplog.records if "lacks" in record.getMessage()]
         assert (record.levelname, vars(record)["left_out"]) == ("WARNING", ["mesh_outcomes"])
-        assert rows(target, "SELECT version_num FROM mesh_alembic_version") == [(HEAD,)]
+        assert rows(target, "SELECT version_num FROM mesh_alembic_version") == [("0028",)]
     schema.downgrade("0022", mesh_storage_url)
     assert omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "complete")[0] == 0
     caplog.clear()
@@ -120,7 +135,7 @@ def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
 
 
 def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
-    mesh_storage_url: str, release: Release, tmp_path: Path
+    mesh_storage_url: str, release: Release, head: str, tmp_path: Path
 ) -> None:
     (script,) = re.findall(r"```console\n(previous_python=.*?)```", (DOCS / "rolling.md").read_text(), re.DOTALL)
     python = tmp_path / "previous-python"
@@ -129,15 +144,15 @@ def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
     script = script.replace("previous_python=python", f"previous_python={python}")
     status, output = run("bash", "-euc", script, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, output
-    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(HEAD,)]
+    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(head,)]
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "health")[0] == 0
 
 
 @pytest.mark.slow
-def test_previous_release_contract_tests_pass_on_current_schema(mesh_storage_url: str, release: Release) -> None:
-    # These paths are in the previous release's commit, not in this checkout.
-    files = [f"tests/contract/test_contract_{name}.py" for name in CONTRACT]
+def test_previous_release_contract_tests_pass_on_current_schema(
+    mesh_storage_url: str, release: Release, version: str
+) -> None:
     options = ["-p", "newer_schema", "-p", "no:cacheprovider", "-q", "-m", "not slow", "-k", "sync and not asyncio"]
-    status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *files)
+    status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *CONTRACT[version])
     assert status == 0, said
-    assert " passed" in said, f"{COMMIT} has no such tests"
+    assert " passed" in said, f"{version} has no such tests"

@@ -114,6 +114,7 @@ def keyed(keyed_url: str) -> Iterator[MeshStorage]:
         yield storage
 
 
+@pytest.mark.extended
 def test_citus_checks_cover_statements_for_every_distributed_table() -> None:
     found = statements()
     assert all(any(re.search(rf"\b{table}\b", each) for each in found) for table in COLUMNS)
@@ -121,6 +122,7 @@ def test_citus_checks_cover_statements_for_every_distributed_table() -> None:
     assert {plain(each) for each in ONE_SERVER} <= {*found}
 
 
+@pytest.mark.extended
 def test_distributed_updates_use_no_volatile_functions_in_set_clause() -> None:
     for sql in statements():
         for values in SET.findall(sql):
@@ -135,6 +137,7 @@ def test_cursor_invalidation_generates_epoch_in_subquery_for_citus() -> None:
         assert not re.search(r"SET .*(?<!\(SELECT )gen_random_uuid\(", sql), sql
 
 
+@pytest.mark.extended
 def test_citus_statements_lock_rows_in_single_shard_only() -> None:
     locking = [each for each in statements() if re.search(r"FOR (?:UPDATE|NO KEY UPDATE|SHARE)", each)]
     assert len(locking) > len(ONE_SERVER)
@@ -145,6 +148,7 @@ def test_citus_statements_lock_rows_in_single_shard_only() -> None:
         assert not re.search(rf"\b(?:{COLUMN}) IN \(", sql), sql
 
 
+@pytest.mark.extended
 def test_inserts_into_distributed_tables_use_returning() -> None:
     inserting = [each for each in statements() if WRITTEN.match(each)]
     assert inserting

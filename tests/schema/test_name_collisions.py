@@ -31,6 +31,7 @@ def declare_model(namespace: str | None) -> Any:
     return RackNode
 
 
+@pytest.mark.extended
 def test_stored_table_collides_under_every_library_name(url: str) -> None:
     for name in TABLES:
         execute(url, f"CREATE TABLE {name} (id int PRIMARY KEY, status text)")
@@ -87,6 +88,7 @@ def test_revision_that_creates_library_table_collides(mesh_storage_url: str, tmp
 
 
 @pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.extended
 def test_application_schema_resolves_collision(url: str, tmp_path: Path, exists: bool) -> None:
     model = declare_model("app")
     environment = Environment(tmp_path, model.metadata)
@@ -107,6 +109,7 @@ def test_application_schema_resolves_collision(url: str, tmp_path: Path, exists:
         assert storage.health().ok
 
 
+@pytest.mark.extended
 def test_library_schema_resolves_collision(url: str) -> None:
     execute(url, EXISTING, "CREATE SCHEMA mesh")
     library_url = f"{url}&options=-csearch_path%3Dmesh"

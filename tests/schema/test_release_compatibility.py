@@ -34,6 +34,7 @@ def later_url(mesh_storage_url: str) -> str:
     return mesh_storage_url
 
 
+@pytest.mark.extended
 def test_open_accepts_compatible_schema_from_newer_release(later_url: str) -> None:
     with MeshStorage.open(later_url) as storage:
         health = storage.health()
@@ -45,6 +46,7 @@ def test_open_accepts_compatible_schema_from_newer_release(later_url: str) -> No
     assert rows(later_url, "SELECT version_num FROM mesh_revision") == [(LATEST,)]
 
 
+@pytest.mark.extended
 def test_downgrade_repair_and_grants_reject_newer_schema(later_url: str) -> None:
     for change in (
         lambda: schema.downgrade(BEFORE, later_url),
@@ -117,6 +119,7 @@ def test_backup_fails_when_newer_library_table_cannot_be_included(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_offline_upgrade_copies_version_table_grants_to_revision_table(url: str) -> None:
     schema.upgrade(url, BEFORE)
     execute(url, "DROP TABLE mesh_revision", "GRANT SELECT ON mesh_alembic_version TO PUBLIC")
@@ -159,6 +162,7 @@ def contents(url: str) -> dict[str, list[tuple[object, ...]]]:
     }
 
 
+@pytest.mark.extended
 def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: str) -> None:
     fill(mesh_storage_url)
     before = contents(mesh_storage_url)

@@ -184,6 +184,7 @@ def test_open_rejects_url_combined_with_settings() -> None:
         MeshStorage.open("memory:", settings=Settings())
 
 
+@pytest.mark.extended
 def test_open_rejects_misnamed_url_variable_instead_of_creating_local_database(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESH_STORAGE_DATABASE_URL", f"postgresql://mesh:{CANARY}@db/prod")
     with pytest.raises(ConfigurationError, match=r"MESH_STORAGE_DATABASE_URL.*MESH_STORAGE_URL") as error:

@@ -51,6 +51,7 @@ def test_internal_types_keep_old_module_path_in_pickles(value: object, former: s
     assert pickle.loads(pickle.dumps(value)) == value  # noqa: S301 - the test's own data
 
 
+@pytest.mark.extended
 def test_old_pickle_path_loads_without_importing_package_first() -> None:
     data = reference("mesh_storage.statements.pages", "Page")
     program = f"import pickle; print(pickle.loads({data!r}).__name__)"

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage.models import Base
-
-if TYPE_CHECKING:  # This is a pytest plugin. Importing it early would prevent assertion rewriting.
-    from mesh_storage.testing import Databases
+from mesh_storage.testing import Databases
 
 _TABLES = [table.name for table in reversed(Base.metadata.sorted_tables)]
 _ROWS = [name for name in _TABLES if name.startswith("mesh_") or name in ("mesh", "nodes", "routes")]

@@ -60,6 +60,7 @@ def test_database_url_accepts_sqlalchemy_style_scheme(mesh_storage_url: str, mon
         assert storage.health().ok
 
 
+@pytest.mark.extended
 def test_databases_on_external_server_need_no_embedded_extra(mesh_storage_url: str) -> None:
     code = """
         import sys
@@ -78,6 +79,7 @@ def test_databases_on_external_server_need_no_embedded_extra(mesh_storage_url: s
     assert re.search(r"install mesh-storage\[embedded\], or set .*MESH_STORAGE_TEST_URL", done.stderr)
 
 
+@pytest.mark.extended
 def test_fresh_database_url_is_plain_postgresql_url(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESH_STORAGE_TEST_URL", raising=False)
     with testing.databases() as made, made.fresh() as url:
@@ -137,6 +139,7 @@ def be_killed(connect: dict[str, Any], ready: Connection) -> None:
         signal.pause()
 
 
+@pytest.mark.extended
 def test_databases_of_killed_run_are_dropped_by_next_run(
     connect: dict[str, Any], admin: Raw, mesh_storage_url: str
 ) -> None:

@@ -24,6 +24,7 @@ SERVER = """
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.extended
 def test_reaper_stops_server_when_test_process_is_killed(tmp_path: Path, how: signal.Signals) -> None:
     home = tmp_path / "home"
     home.mkdir()

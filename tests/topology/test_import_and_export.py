@@ -17,11 +17,8 @@ from hypothesis import strategies as st
 from mesh_storage import InvalidInputError, Mesh, MeshStorage, Node, Route, topology
 from mesh_storage.topology import Counts
 from mesh_storage.topology.columns import ATTRIBUTES
-from tests.support import reusable_database
 from tests.support.helpers import at_once
 from tests.support.processes import ROOT
-
-mesh_storage_url = reusable_database.mesh_storage_url
 
 ABILENE = ROOT / "examples" / "abilene.graphml"
 
@@ -184,6 +181,7 @@ ROUTES = st.fixed_dictionaries({"latency_ms": NUMBERS, "bandwidth_mbps": NUMBERS
     routes=st.lists(ROUTES, max_size=4),
     mesh_name=TEXTS.filter(bool),
 )
+@pytest.mark.extended
 def test_export_and_import_give_the_same_data(
     mesh_storage: MeshStorage, raw, tmp_path: Path, *, suffix: str, nodes: list, routes: list, mesh_name: str
 ) -> None:

@@ -11,10 +11,7 @@ import pytest
 from mesh_storage import InvalidInputError, Node, topology
 from mesh_storage.topology import Counts, limits
 from mesh_storage.topology.limits import MAX_BYTES
-from tests.support import reusable_database
 from tests.support.helpers import at_once
-
-mesh_storage_url = reusable_database.mesh_storage_url
 
 NODES = "name,ip_address\na,10.0.0.1\nb,10.0.0.2\n"
 TWO = '<node id="a"/><node id="b"/>'

@@ -55,7 +55,6 @@ from tests.support.tcp_proxy import Relay, relayed
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 # Lost connections
@@ -263,6 +262,7 @@ AWAY = UnavailableError("away", sqlstate="57P03")
 
 
 @without_pooler
+@pytest.mark.extended
 def test_consumer_retries_during_outage_and_logs_outage_once(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -294,6 +294,7 @@ def test_consumer_stops_during_outage_without_waiting_to_requeue(
 
 @without_pooler
 @pytest.mark.parametrize("error", [AWAY, StorageTimeoutError("locked", sqlstate="55P03")], ids=["server", "lock"])
+@pytest.mark.extended
 def test_watch_retries_transient_errors_and_logs_outage_once(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, error: MeshStorageError
 ) -> None:
@@ -332,6 +333,7 @@ def test_watch_reconnects_after_lost_connection_and_logs_outage_once(
     ("begin", "end", "error"),
     [(Relay.stop, Relay.start, UnavailableError), (Relay.cut, Relay.mend, StorageTimeoutError)],
 )
+@pytest.mark.extended
 def test_lease_acquisition_retries_during_outage_until_wait_expires(
     open_storage: Open,
     mesh_storage_url: str,
@@ -353,6 +355,7 @@ def test_lease_acquisition_retries_during_outage_until_wait_expires(
 
 
 @without_pooler
+@pytest.mark.extended
 def test_mirror_survives_outages_and_reports_growing_age(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str, tmp_path: Path
 ) -> None:

@@ -33,7 +33,6 @@ from tests.support.processes import eventually
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 

@@ -16,7 +16,6 @@ from tests.support.helpers import Raw, Undo, end_session, stored, undone
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 

@@ -11,13 +11,12 @@ from sqlalchemy import text
 
 from mesh_storage import Mesh, MeshStorage, MeshStorageError, SerializationError, StorageTimeoutError, UnitOfWork
 from mesh_storage.postgres import prepared
-from tests.support import both_apis, reusable_database
+from tests.support import reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw, stored
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 
 INSERT = text("INSERT INTO mesh_state (key, value) VALUES ('of the connection', '')")
 

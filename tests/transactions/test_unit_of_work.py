@@ -29,7 +29,6 @@ from tests.support.helpers import Raw, Undo, put, refused, stored, undone
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
-open_storage = both_apis.open_storage
 storage = both_apis.storage
 
 
@@ -236,6 +235,7 @@ def test_write_skew_raises_serialization_error_at_commit(storage: MeshStorage) -
     assert len(stored(storage)) == 1
 
 
+@pytest.mark.extended
 def test_deadlock_raises_serialization_error_in_one_of_two_transactions(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         for key in ("a", "b"):

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import mesh_storage
 from mesh_storage import aio
 
@@ -26,6 +28,7 @@ def library_types() -> Iterator[str]:
                     yield name
 
 
+@pytest.mark.extended
 def test_types_in_public_signatures_are_exported() -> None:
     hidden = set(library_types()) - EXPORTED.keys()
     functions = {

@@ -12,12 +12,11 @@ from typing import Any
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from mesh_storage.environments import OURS
 
 from mesh_storage.models import Base
 
 REPLACED = {"nodes_node_name_key", "nodes_mesh_id_node_name_idx"}
-"""The release 8f5c98c declares the first constraint but works without it. The second index now has the first name."""
+"""Version 0.1.0 declares the first constraint but works without it. The second index now has the first name."""
 
 
 def is_used(item: Any, name: str | None, kind: str, reflected: bool, compared: Any) -> bool:
@@ -42,8 +41,8 @@ def has_more_room(difference: Any) -> bool:
 
 url = sqlalchemy.make_url(os.environ["MESH_STORAGE_URL"]).set(drivername="postgresql+psycopg")
 with sqlalchemy.create_engine(url).connect() as connection:
-    # Without `OURS`, the release treats this as an application's environment, and skips the library's tables.
-    options = {"include_object": is_used, "compare_type": True, OURS: True}
+    # Without the last option, the release takes this for an application, and skips the library's tables.
+    options = {"include_object": is_used, "compare_type": True, "compares_mesh_storage": True}
     for difference in compare_metadata(MigrationContext.configure(connection, opts=options), Base.metadata):
         if not has_more_room(difference):
             print(difference)

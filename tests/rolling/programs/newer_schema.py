@@ -7,8 +7,6 @@ import subprocess
 import sys
 from urllib.parse import quote, urlencode
 
-from mesh_storage.postgres.server import Server
-
 from mesh_storage import schema
 
 
@@ -25,7 +23,7 @@ def by_the_checkout(url: str, *command: str) -> str:
     return done.stdout.decode()
 
 
-def upgrade_server(server: Server, revision: str = "head") -> None:
+def upgrade_server(server, revision: str = "head") -> None:
     """Upgrade the database with this checkout instead of the release."""
     assert revision == "head"
     parameters = {**server.connect}

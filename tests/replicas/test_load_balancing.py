@@ -1,6 +1,6 @@
-"""Two replicas serve more reads than the primary alone.
+"""Concurrent reads use the connections of every replica.
 
-All servers share this machine's CPUs, so each read sleeps and a server's throughput is limited by its connection count.
+Each read sleeps, so the number of reads shows how many connections are in use. It says nothing about a server's speed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CONNECTIONS = 4
 SECONDS = 2.0
 
 
-def test_two_replicas_serve_more_reads_than_primary_alone(servers: Replication) -> None:
+def test_concurrent_reads_use_the_pools_of_both_replicas(servers: Replication) -> None:
     def look(replica: bool, end: float) -> Counter[int]:
         answers = Counter[int]()
         while time.monotonic() < end:
@@ -43,7 +43,6 @@ def test_two_replicas_serve_more_reads_than_primary_alone(servers: Replication) 
     with MeshStorage.open(settings=settings) as storage:
         reads(replica=True)  # Warm up the replica connections.
         alone, together = reads(replica=False), reads(replica=True)
-    print(f"{alone.total() / SECONDS:.0f} reads/s by the primary, {together.total() / SECONDS:.0f} by two replicas")
     assert set(alone) == ports(servers.primary)
     assert set(together) == ports(*servers.standbys)
     assert together.total() > 1.5 * alone.total()
