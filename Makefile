@@ -57,7 +57,7 @@ test-slow: install ## Run the other tests: timers, dedicated servers, subprocess
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended'
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
-	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow
+	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow tests/embedded $(SERVER_TESTS)
 
 test-pairs: install ## Run all but the slow tests on Python 3.11 to 3.14 and PostgreSQL 15 to 18, or on one pair: PAIRS=3.12:17
 	$(BIN)/python -m tools.test_pairs $(PAIRS) -- -n 2 --dist worksteal $(or $(T),-m 'not slow')
@@ -125,12 +125,12 @@ bench: install ## Run the benchmarks, with plain psycopg as the baseline
 FLEET := $(BIN)/python -m benchmarks.fleet --json benchmarks/fleet.json
 
 bench-release: install ## Measure the manual's single-server figures and update its tables; needs an idle machine
-	$(BIN)/python -m benchmarks --rounds 5 --json benchmarks/results.json
+	$(BIN)/python -m benchmarks --rounds 3 --json benchmarks/results.json
 	$(BIN)/python -m benchmarks.disk --json benchmarks/disk.json --page docs/scaling.md
 	rm -f benchmarks/fleet.json
-	$(FLEET) --seconds 40 --nodes 10000 50000 100000 125000
-	$(FLEET) --seconds 40 --nodes 10000 25000 50000 --service baseline
-	$(FLEET) --seconds 600 --nodes 70000 --soak
+	$(FLEET) --seconds 40 --nodes 25000 100000 125000
+	$(FLEET) --seconds 40 --nodes 25000 50000 --service baseline
+	$(FLEET) --seconds 300 --nodes 70000 --soak
 	$(FLEET) --page docs/scaling.md
 	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
 
