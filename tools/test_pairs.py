@@ -24,12 +24,15 @@ PAIRS = ("3.11:18", "3.12:17", "3.13:16", "3.14:15")
 def install(package: str, version: str) -> Path:
     """Install a version of `python` or `postgresql` unless an earlier run did, and return its binary directory."""
     prefix = DOWNLOADS / f"{package}-{version}"
-    if not (prefix / "bin").exists():
+    marker = prefix / ".installed"
+    if not marker.exists():
         installer = shutil.which("micromamba") or shutil.which("mamba") or shutil.which("conda")
         if installer is None:
             raise FileNotFoundError(f"{package} {version} was not found: install it, or put micromamba on PATH")
+        shutil.rmtree(prefix, ignore_errors=True)  # An earlier installation may have been interrupted.
         options = ["--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]
         subprocess.run([installer, "create", *options, "--prefix", prefix, f"{package}={version}"], check=True)
+        marker.touch()
     return prefix / "bin"
 
 

@@ -63,6 +63,6 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make test-all
-      - name: Run all fast tests on the newest dependencies
+      - name: Run all but the slow tests on the newest dependencies
         if: ${{ !cancelled() }}
-        run: make lock && make test
+        run: make lock && make test T="-m 'not slow'"

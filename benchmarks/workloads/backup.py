@@ -1,6 +1,6 @@
 """Compare backup and restore of a million messages with plain pg_dump and pg_restore on the same server.
 
-python benchmarks/backup.py [--rows N] [--size BYTES] [--jobs N] [--repeat N]
+python -m benchmarks.workloads.backup [--rows N] [--size BYTES] [--jobs N] [--repeat N]
 """
 
 from __future__ import annotations

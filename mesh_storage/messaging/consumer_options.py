@@ -93,9 +93,9 @@ def find_raise_location(error: Exception) -> str:
     handler_frames = [
         first,
         *(
-            function
-            for function in called
-            if function.filename == first.filename or function.filename.startswith(handler_directory)
+            frame
+            for frame in called
+            if frame.filename == first.filename or frame.filename.startswith(handler_directory)
         ),
     ]
     return f"{handler_frames[-1].filename}:{handler_frames[-1].lineno}"

@@ -22,8 +22,8 @@ from tests.aio.conftest import (
     Watch,
     add_nodes,
     assert_at_rest,
+    assert_eventually,
     each_loop,
-    eventually,
     opened,
     put,
     storage_at_rest,
@@ -48,9 +48,9 @@ async def cancelled(task: asyncio.Task[Any], times: int = 1) -> None:
 
 async def cancelled_at_the_lock(task: asyncio.Task[Any], watch: Watch, times: int = 1) -> None:
     """Cancel a task once its statement waits for a lock, and check that the server stops waiting too."""
-    await eventually(watch.waiting)
+    await assert_eventually(watch.waiting)
     await cancelled(task, times)
-    await eventually(lambda: not watch.waiting() and not watch.busy())
+    await assert_eventually(lambda: not watch.waiting() and not watch.busy())
 
 
 async def write_in_two_places(storage: AsyncMeshStorage, number: int, chance: random.Random) -> None:
@@ -258,7 +258,7 @@ def test_canceling_task_while_connecting_leaves_pool_usable(
             before = len(relay._open)
             tasks = [asyncio.create_task(put(storage, "never", **given)) for given in kinds * 2]
             # The relay opens two sockets per connection.
-            await eventually(lambda: len(relay._open) == before + 2 * len(kinds))
+            await assert_eventually(lambda: len(relay._open) == before + 2 * len(kinds))
             for task in tasks:
                 await cancelled(task)
             relay.mend()
@@ -288,7 +288,7 @@ def test_canceling_idle_task_inside_savepoint_rolls_back_whole_transaction(
         task = asyncio.create_task(write())
         await reached.wait()
         await cancelled(task, times)
-        await eventually(lambda: not watch.busy())
+        await assert_eventually(lambda: not watch.busy())
         assert watch.keys() == []
 
     run_at_rest(work)
@@ -305,7 +305,7 @@ def test_canceling_run_during_retry_backoff_commits_nothing(run_at_rest: RunAtRe
             raise SerializationError
 
         task = asyncio.create_task(storage.run(fail, attempts=1_000))
-        await eventually(lambda: tried == 3)
+        await assert_eventually(lambda: tried == 3)
         await cancelled(task)
         assert watch.keys() == []
 
@@ -335,7 +335,7 @@ def test_asyncio_timeout_during_statement_prevents_commit(run_at_rest: RunAtRest
             async with asyncio.timeout(0.05), storage.begin() as uow:
                 await uow.state.put("never", b"")
                 await uow.session.execute(text("SELECT pg_sleep(100)"))
-        await eventually(lambda: not watch.busy())
+        await assert_eventually(lambda: not watch.busy())
         with pytest.raises(MeshStorageError) as refused:
             async with storage.begin() as uow:
                 await uow.state.put("never", b"")

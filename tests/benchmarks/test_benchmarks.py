@@ -101,7 +101,7 @@ def test_complete_run_fills_every_generated_table_and_chart(quick_run: QuickRun,
 
 
 def test_performance_docs_match_recorded_results(page_copy: Path) -> None:
-    page.update(page_copy, Report.from_json(page.RESULTS.read_text()))
+    assert page.update(page_copy, Report.from_json(page.RESULTS.read_text())) == []
     for path in page_copy.parent.glob("performance*"):
         assert path.read_text() == (ROOT / "docs" / path.name).read_text(), "run python -m benchmarks.page"
 

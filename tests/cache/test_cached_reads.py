@@ -32,6 +32,7 @@ from tests.support.processes import changes_are_over, eventually
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
+open_storage = both_apis.open_storage  # This directory's fixture omits PgBouncer and the service role.
 storage = both_apis.storage
 
 POLL = 0.1

@@ -20,8 +20,6 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 from mesh_storage import Batch, MeshStorage
 from tests.support.helpers import undone
 
-# Shared fixtures
-
 pytestmark = pytest.mark.slow
 
 SECONDS = float(os.environ.get("MESH_STORAGE_TEST_WATCH_SECONDS", "6"))

@@ -19,8 +19,6 @@ from mesh_storage import ConflictError, Delivery, MeshStorage, Message, NotFound
 from mesh_storage.messaging.types import State
 from tests.support.helpers import HOUR
 
-# Shared fixtures
-
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))

@@ -17,8 +17,6 @@ from tests.support.processes import eventually
 from tests.support.races import against, waiting
 from tests.support.repository_calls import Work
 
-# Shared fixtures
-
 pytestmark = pytest.mark.one_server  # A distributed database cannot lock rows of several shards in a fixed order.
 
 RECEIVERS, KEYS, ROUNDS = ["b", "c"], [None, "k", "l"], 40

@@ -13,8 +13,6 @@ from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw, backlog, claim, executed, ids, in_order, message, send
 
-# Shared fixtures
-
 SPOIL = {
     "expired": "UPDATE mesh_deliveries SET expires_at = now() WHERE message_id LIKE 'm-1%'",
     "expired and exhausted": """

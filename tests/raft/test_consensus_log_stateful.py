@@ -15,8 +15,6 @@ from sqlalchemy import text
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
 from tests.support.helpers import LAST, undone
 
-# Shared fixtures
-
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))

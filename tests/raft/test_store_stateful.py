@@ -15,8 +15,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 from mesh_storage import ConflictError, MeshStorage, NotFoundError, Snapshot
 from tests.support.helpers import LAST, undone
 
-# Shared fixtures
-
 pytestmark = pytest.mark.slow
 
 RUNS = settings(max_examples=20, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))

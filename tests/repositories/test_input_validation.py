@@ -17,8 +17,6 @@ from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import public_name
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
 
-# Shared fixtures
-
 A, B = f"node_{'0' * 26}", f"node_{'1' * 26}"
 STATUS = ["lost", "", "STATUS_lost", "STATUS_", "STATUS_UP\n", "STATUS_ÄNDERUNG", f"STATUS_{'X' * 249}", 5]
 METRIC = [-1, -0.5, math.inf, math.nan, "10", True, *map(Decimal, ("NaN", "sNaN", "Infinity", "1e200000", "1e-20000"))]

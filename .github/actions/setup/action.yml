@@ -1,5 +1,5 @@
 name: Set up
-description: Install Python, PgBouncer and the development environment.
+description: Install Python, PgBouncer and the development environment. The runner image provides Chromium.
 inputs:
   python:
     description: The Python version.

@@ -88,7 +88,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
             rows = await self._transaction.fetch_all(sql.MERGE_MANY, arrays)
         merged = {state.node_id: state for state in NODE_STATES.load.many(rows)}
         if len(merged) < len(patches):
-            raise self._transaction.fail(_not_an_object(next(patch for patch in patches if patch not in merged)))
+            raise self._transaction.fail(_not_an_object(next(key for key in patches if key not in merged)))
         return [merged[node_id] for node_id in patches]
 
     @reads

@@ -54,7 +54,7 @@ class Writer:
     def add(self, entities: Sequence[Any]) -> None:
         """Insert objects."""
         for entity in entities:
-            self._prepis_new(entity)
+            self._prepare_new(entity)
         self._flush(new=entities)
 
     def update(self, entity: Any, key: Sequence[Any], expected: object) -> None:
@@ -146,7 +146,7 @@ class Writer:
     def _store(self, new: Sequence[Any], existing: Sequence[Any], *, may_retry: bool) -> bool:
         """Flush objects, and return False if a concurrent transaction has inserted one of the new keys first."""
         for entity in new:
-            self._prepis_new(entity)
+            self._prepare_new(entity)
             _make_none_explicit(entity)
         if not may_retry or not new:
             self._flush(new, existing)
@@ -193,7 +193,7 @@ class Writer:
         skip_stored_links(self.reader, replaced)
         return replaced, deleted
 
-    def _prepis_new(self, entity: Any) -> None:
+    def _prepare_new(self, entity: Any) -> None:
         model, preparer = _describe(entity)
         state = sa.inspect(entity)
         columns = preparer.columns
