@@ -20,7 +20,7 @@ from mesh_storage.util.clock import now
 
 Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded", "unblocked"]
 """The outcome of a batched call: its row, its error, or the reason why the caller must continue by itself."""
-State = Literal["running", "blocked", "queued", "sent"]
+CallState = Literal["running", "blocked", "queued", "sent"]
 """The states of a call, which docs/architecture.md describes."""
 
 
@@ -94,7 +94,7 @@ class Call(Signal):
         self.outcome: Outcome | None = None
         self.deadline: float | None = None
         """The time at which the current attempt times out, from `clock.now()`."""
-        self.state: State = "running"
+        self.state: CallState = "running"
         self.is_done = False
         """Whether the caller has returned or raised.
 
@@ -109,7 +109,7 @@ class Call(Signal):
         self.shared_failure: SharedFailure | None = None
         """The failure of other calls with which this call is rejected. Retrying it at once would be pointless."""
 
-    def wait_as(self, state: State) -> None:
+    def wait_as(self, state: CallState) -> None:
         """Prepare for the caller to wait."""
         self.arm()
         self.outcome = None

@@ -148,7 +148,7 @@ class ConsensusLogRepository(Repository[LogEntry]):
     def verify(self) -> list[str]:
         """Check the log's invariants, and return up to 1,000 violations by name and index (none for a valid log).
 
-        The check reads the index and term of every entry, at about a million entries per second.
+        The check reads the index and term of every entry, so its duration grows with the log.
         """
         faults = self._transaction.fetch_all(self._log.verify, {"group": self._group, "limit": _MAX_VIOLATIONS})
         return [broken(*row) for row in faults]
