@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import marshal
+import os
 import pickle
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -61,6 +62,10 @@ def fingerprint(value: Any) -> bytes:
     """Serialize a value for change detection. Unlike `==`, the result distinguishes 1, 1.0 and True."""
     with suppress(ValueError):  # `marshal` rejects values that contain non-built-in types.
         return marshal.dumps(value, 2)  # The output of format version 2 does not depend on object identity.
-    with suppress(pickle.PicklingError, TypeError, AttributeError):
-        return pickle.dumps(value)
-    return repr(value).encode(errors="surrogatepass")
+    try:
+        with suppress(pickle.PicklingError, TypeError, AttributeError):
+            return pickle.dumps(value)
+        return repr(value).encode(errors="surrogatepass")
+    except RecursionError:
+        # Python 3.12 and 3.13 parse deeper JSON than they can pickle. A unique result cannot hide a change.
+        return os.urandom(16)
