@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import marshal
-import os
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from itertools import chain
+from typing import Any, cast
 from weakref import ref
 
 from sqlalchemy import ARRAY, JSON
@@ -50,11 +50,13 @@ def changed(entity: object, names: Sequence[str]) -> list[str]:
 
 
 def differs(value: Any, stored: bytes | None) -> bool:
-    """Return whether a value differs from its stored fingerprint. An oversized value always counts as different."""
+    """Return whether a value differs from its stored fingerprint."""
     try:
         check_nested_size([value], "value")
     except InvalidInputError:
-        return True
+        # Another service may have stored this value, and merely reading it must not cause a write.
+        if stored is None or not _is_json_within(value, len(stored)):
+            return True
     return fingerprint(value) != stored
 
 
@@ -66,6 +68,34 @@ def fingerprint(value: Any) -> bytes:
         with suppress(pickle.PicklingError, TypeError, AttributeError):
             return pickle.dumps(value)
         return repr(value).encode(errors="surrogatepass")
-    except RecursionError:
-        # Python 3.12 and 3.13 parse deeper JSON than they can pickle. A unique result cannot hide a change.
-        return os.urandom(16)
+    except RecursionError:  # Python 3.12 and 3.13 parse deeper JSON than they can pickle.
+        return marshal.dumps(list(_flatten(value)), 2)
+
+
+def _is_json_within(value: object, size: int) -> bool:
+    """Return whether a value is plain JSON that could fit in `size` bytes. Stop early for a cyclic or huge value."""
+    for kind, content in _flatten(value):
+        size -= 1 + (len(content) if isinstance(content, str) else 0)
+        if size < 0 or kind not in {"dict", "list", "str", "int", "float", "bool", "NoneType"}:
+            return False
+    return True
+
+
+def _flatten(value: object) -> Iterator[tuple[str, object]]:
+    """Yield the type name of each part of a value, with a container's length or else the part, without recursion."""
+    stack: list[Iterator[object]] = [iter([value])]
+    while stack:
+        for part in stack[-1]:
+            if type(part) is dict:
+                members = cast("dict[object, object]", part)
+                yield "dict", len(members)
+                stack.append(chain(members, members.values()))
+                break
+            if type(part) is list:
+                items = cast("list[object]", part)
+                yield "list", len(items)
+                stack.append(iter(items))
+                break
+            yield type(part).__name__, part
+        else:
+            stack.pop()

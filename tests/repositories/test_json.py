@@ -246,3 +246,13 @@ def test_deeply_nested_json_from_another_service_loads_or_raises_clear_error(uow
     uow.session.expire_all()
     uow.runtime_config.put("deeper", 1)
     assert uow.runtime_config.value("deeper") == 1
+
+
+@pytest.mark.parametrize("cyclic", [False, True])
+def test_session_writes_deep_json_back_only_after_a_change(uow: UnitOfWork, cyclic: bool) -> None:
+    nest = "CAST(repeat('[', 700) || repeat(']', 700) AS jsonb)"
+    uow.session.execute(sql(f"INSERT INTO mesh_runtime_config VALUES ('deep', {nest})"))
+    with uow.savepoint():
+        entry = uow.session.get_one(ConfigEntry, "deep")
+    with pytest.raises(InvalidInputError, match="value"), uow.savepoint():
+        entry.value.append(entry.value if cyclic else 1)
