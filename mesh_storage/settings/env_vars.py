@@ -45,7 +45,7 @@ def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str |
         for name, value in variables.items()
         if value.strip() and not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
     }
-    unknown_names = sorted(name for name in prefixed if name.lower() not in known and not name.startswith(_TEST_PREFIX))
+    unknown_names = sorted(name for name in prefixed if _is_unknown(name, known))
     if unknown_names:
         _warn(tuple(unknown_names), frozenset(known), prefix)
     return {name.lower(): value for name, value in prefixed.items() if name.lower() in known}
@@ -57,10 +57,14 @@ def misnamed_url(known: Collection[str], prefix: str) -> str | None:
     Returns the variable's name, or None if there is no such variable.
     """
     for name, value in sorted(os.environ.items()):
-        setting = name.upper().removeprefix(prefix).lower()
-        if name.upper().startswith(prefix) and setting not in known and value.strip().startswith("postgres"):
+        setting = name.upper().removeprefix(prefix)
+        if name.upper().startswith(prefix) and _is_unknown(setting, known) and value.strip().startswith("postgres"):
             return name
     return None
+
+
+def _is_unknown(name: str, known: Collection[str]) -> bool:
+    return name.lower() not in known and not name.startswith(_TEST_PREFIX)
 
 
 def unknown(names: Iterable[str], known: Collection[str]) -> str | None:

@@ -195,6 +195,13 @@ def test_open_rejects_misnamed_url_variable_instead_of_creating_local_database(m
 
 
 @pytest.mark.slow
+def test_open_without_url_does_not_mistake_test_url_for_misnamed_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESH_STORAGE_TEST_URL", "postgresql:///tests")
+    with MeshStorage.open() as storage:
+        assert storage.health().ok
+
+
+@pytest.mark.slow
 def test_open_without_url_warns_when_creating_default_database(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
