@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
 import psycopg
 
-from mesh_storage.backup import client_tools, overwriting
+from mesh_storage.backup import client_tools, overwriting, row_security
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import ConfigurationError, InvalidInputError
@@ -27,7 +27,7 @@ _REPORT = 1 << 20
 """The number of bytes of row data to load between progress reports."""
 # A line of `pg_restore --list` has these fields: dump ID; catalog OID, object OID, type, schema, names, owner.
 _INDEX = re.compile(r"\d+; \d+ \d+ (?:INDEX|(?:FK )?CONSTRAINT) ")
-_ATTACHED = re.compile(r"\d+; \d+ \d+ (?:TRIGGER|RULE|POLICY|ROW SECURITY) ")
+_ATTACHED = re.compile(r"\d+; \d+ \d+ (?:TRIGGER|RULE) ")
 _LIBRARY_TRIGGER = re.compile(rf" (?:{'|'.join(library_triggers.TRIGGERS)}) ")
 # Matches the header comment at the start of each entry in pg_restore's SQL output.
 _HEADER = re.compile(rb"-- Name: (?P<name>.*); Type: (?P<kind>[A-Z ]+); ")
@@ -64,7 +64,7 @@ class Selection:
     """The archive entries to restore."""
 
     app_owned: Collection[Name]
-    """The application tables, which are restored together with their triggers, rules and policies."""
+    """The application tables, which are restored together with their triggers and rules."""
     to_create: Collection[str] | None
     """The qualified names of the tables and sequences to create from the archive, or None to create all of them."""
     to_refill: Mapping[str, str]
@@ -81,6 +81,8 @@ class Loaded:
     """The columns of each table in the archive."""
     add_foreign_keys: Callable[[], None]
     """Adds the foreign keys of the newly created tables. Call this function after all tables have their indexes."""
+    finish: Callable[[], None]
+    """Adds row-level security and the remaining comments. Call it last, since policies can apply to the owner."""
 
 
 def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Loaded:
@@ -91,11 +93,11 @@ def load(connection: Driver, program: Path, dump: Path, selection: Selection, re
         options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
         with client_tools.output([program, *options, dump], path=dump) as output:
             script.run(output)
-    return Loaded(script.columns, script.add_foreign_keys)
+    return Loaded(script.columns, script.add_foreign_keys, script.finish)
 
 
 def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
-    """Yield the archive's list entries, except the triggers, rules and policies on library tables."""
+    """Yield the archive's list entries, except the triggers and rules on library tables."""
     with client_tools.output([program, "--list", dump], path=dump) as listing:
         lines = listing.read().decode().splitlines(keepends=True)
     app_owned = tuple(f"{namespace} {table} " for namespace, table in selection.app_owned)
@@ -146,6 +148,10 @@ class _Script:
         self._name = self._kind = b""
         """The name and type from the current entry's header. Both are empty in the preamble of the script."""
         self._foreign_keys: list[bytes] = []
+        self._policies: list[row_security.Policy] = []
+        self._enable_row_security: list[bytes] = []
+        self._comments: list[bytes] = []
+        """The comments on objects that the restore may postpone or skip."""
         self.columns: dict[Name, list[str]] = {}
         self._settings = {*column(connection, "SELECT name FROM pg_settings")}
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
@@ -191,9 +197,15 @@ class _Script:
             return
         if kind == b"FK CONSTRAINT":
             self._foreign_keys.append(entry)
-            return
-        with self._for_roles(self._name.decode()) if kind == b"POLICY" else translate_missing_prerequisites():
-            self._connection.execute(entry)
+        elif kind == b"POLICY":
+            self._policies.append(row_security.Policy.parse(self._name.decode(), entry))
+        elif kind == b"ROW SECURITY":
+            self._enable_row_security.append(entry)
+        elif kind == b"COMMENT" and self._name.startswith((b"POLICY ", b"TRIGGER ", b"RULE ", b"CONSTRAINT ")):
+            self._comments.append(entry)
+        else:
+            with translate_missing_prerequisites():
+                self._connection.execute(entry)
         if kind in (b"INDEX", b"CONSTRAINT"):
             self._note_built()
 
@@ -217,18 +229,13 @@ class _Script:
                 extra={"event": "restore", "foreign_keys": missing},
             )
 
-    @contextmanager
-    def _for_roles(self, policy: str) -> Generator[None]:
-        """Skip a policy if its role does not exist on this server. That role then has no access to the table's rows."""
-        try:
-            with self._connection.transaction():
-                yield
-        except psycopg.errors.UndefinedObject:
-            logger.warning(
-                "policy skipped, since it is for a role that does not exist: %s",
-                policy,
-                extra={"event": "restore", "policy": policy},
-            )
+    def finish(self) -> None:
+        for entry in self._enable_row_security:
+            self._connection.execute(entry)
+        row_security.create_policies(self._connection, self._policies)
+        for entry in self._comments:
+            with suppress(psycopg.errors.UndefinedObject), self._connection.transaction():
+                self._connection.execute(entry)
 
     def _note_built(self) -> None:
         self._built += 1

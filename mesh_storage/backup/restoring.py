@@ -57,8 +57,8 @@ def restore(
     """Restore a backup in one transaction: either the whole backup is restored, or the database is unchanged.
 
     The backup's checksums are verified first, and the restored rows are counted before the commit. Missing tables are
-    created, together with the domains and functions that they need. A foreign key to a table outside the backup is
-    restored only if that table exists.
+    created, together with their row-level security and the domains and functions that they need. A foreign key to a
+    table outside the backup is restored only if that table exists.
 
     Existing tables are truncated and reloaded without firing their triggers, and user-defined objects on them are
     preserved. A backup with an older schema is upgraded to the head revision. If the library tables already existed,
@@ -153,6 +153,7 @@ def restore_checked(
             loaded = archive.load(connection, tools.directory / "pg_restore", source / DUMP, selection, report)
         loaded.add_foreign_keys()
         _complete(session, existing, manifest)
+        loaded.finish()
     newer_tables.warn_of_mismatch(manifest, loaded.columns)
     if not location.tables and (manifest.revision, _version_table(manifest)) != (
         schema.head(),

@@ -43,8 +43,8 @@ class Dependencies:
 def find(connection: Driver, ours: Collection[int], app_owned: Collection[int]) -> Dependencies:
     """Return the dependencies of the library tables `ours` and the application tables `app_owned`, given as OIDs.
 
-    Triggers, rules and policies are considered only for application tables, because library tables are restored without
-    user-defined triggers, rules and policies.
+    Triggers, rules and policies are considered only for application tables. Library tables are restored without
+    user-defined triggers and rules, and a policy on them must not prevent a backup by referring to another table.
     """
     dependencies = rows(connection, _NEEDED, list(ours), list(app_owned))
     # A table may depend on a sequence or a composite type, which the backup can supply. A dependency on any other

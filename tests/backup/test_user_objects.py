@@ -233,7 +233,7 @@ def test_restore_recovers_data_in_user_defined_columns(server: Server, tmp_path:
     run(server, "INSERT INTO mesh_state (key, value) VALUES ('new', '')")
 
 
-def test_restore_logs_skipped_policies_rules_and_triggers(
+def test_restore_logs_skipped_rules_and_triggers(
     server: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(
@@ -243,14 +243,27 @@ def test_restore_logs_skipped_policies_rules_and_triggers(
         "CREATE RULE their_rule AS ON DELETE TO mesh_state DO ALSO NOTHING",
         "CREATE TRIGGER their_trigger BEFORE UPDATE ON mesh_state"
         " FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+        "COMMENT ON RULE their_rule ON mesh_state IS 'Skipped with its rule'",
+        "COMMENT ON TRIGGER their_trigger ON mesh_state IS 'Skipped with its trigger'",
     )
     backup.backup(server, tmp_path / "backup")
     with caplog.at_level(logging.WARNING, "mesh_storage"):
         backup.restore(bare, tmp_path / "backup")
     assert contents(bare) == contents(server)
-    for name in ("POLICY public mesh_state theirs", "RULE public mesh_state their_rule", "mesh_state their_trigger",
-                 "ROW SECURITY public mesh_state"):  # fmt: skip
+    for name in ("RULE public mesh_state their_rule", "mesh_state their_trigger"):
         assert name in caplog.text
+    assert texts(bare, "SELECT polname FROM pg_policy") == ["theirs"]
+
+
+def test_restore_keeps_comment_on_foreign_key(server: Server, bare: Server, tmp_path: Path) -> None:
+    run(
+        server,
+        "ALTER TABLE nodes ADD parent text CONSTRAINT parent_exists REFERENCES nodes",
+        "COMMENT ON CONSTRAINT parent_exists ON nodes IS 'Added after the rows'",
+    )
+    backup.backup(server, tmp_path / "backup")
+    backup.restore(bare, tmp_path / "backup")
+    assert definition(bare) == definition(server)
 
 
 @pytest.mark.parametrize("lost", ["nodes CASCADE", "mesh_messages, mesh_state, routes, mesh_consensus_log_stale"])

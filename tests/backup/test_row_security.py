@@ -1,0 +1,120 @@
+"""Tests that a restore never shows a role more rows than it saw in the original database."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from mesh_storage import backup, schema
+from mesh_storage.postgres.connect.target import Server
+from tests.backup.helpers import contents, definition, downgrade, run, texts
+
+pytestmark = pytest.mark.slow
+
+ROLE = f"tenant_role_{os.getpid()}"
+TABLES = pytest.mark.parametrize("table", ["mesh_state", '"My ""notes"" ON x"'], ids=["library", "application"])
+APP_TABLES = ['My "notes" ON x']
+
+
+@pytest.fixture(autouse=True)
+def tenants(server, bare):
+    """Store rows of two tenants in a library table and an application table, and create an ordinary role."""
+    run(
+        server,
+        f"CREATE ROLE {ROLE} LOGIN PASSWORD 'hush'",
+        "DELETE FROM mesh_state",
+        "INSERT INTO mesh_state (key, value) VALUES ('red', ''), ('blue', '')",
+        'CREATE TABLE "My ""notes"" ON x" AS SELECT key FROM mesh_state',
+    )
+    yield
+    run(bare, f"DROP OWNED BY {ROLE} CASCADE")
+    run(server, f"DROP OWNED BY {ROLE} CASCADE", f"DROP ROLE {ROLE}")
+
+
+def log_in(server):
+    return Server({**server.connect, "user": ROLE, "password": "hush"})
+
+
+def restrict_to_red(server, table):
+    run(server, f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY", f"CREATE POLICY own ON {table} USING (key = 'red')")
+
+
+def read_as_role(server, table):
+    run(server, f"GRANT SELECT ON {table} TO {ROLE}")
+    return texts(log_in(server), f"SELECT key FROM {table} ORDER BY key")
+
+
+def skipped_policies(caplog):
+    return sorted(record.policy.rpartition(" ")[2] for record in caplog.records if hasattr(record, "policy"))
+
+
+@TABLES
+def test_restore_into_new_database_keeps_tenants_isolated(server, bare, tmp_path, table):
+    restrict_to_red(server, table)
+    run(server, f"COMMENT ON POLICY own ON {table} IS '100% red'")
+    backup.backup(server, tmp_path / "backup", tables=APP_TABLES)
+    backup.restore(bare, tmp_path / "backup")
+    assert definition(bare) == definition(server)
+    assert contents(bare) == contents(server)
+    assert read_as_role(bare, table) == ["red"]
+
+
+@TABLES
+def test_restore_of_dropped_table_keeps_tenants_isolated(server, tmp_path, table):
+    restrict_to_red(server, table)
+    backup.backup(server, tmp_path / "backup", tables=APP_TABLES)
+    run(server, f"DROP TABLE {table}")
+    backup.restore(server, tmp_path / "backup", overwrite=True)
+    assert read_as_role(server, table) == ["red"]
+
+
+@TABLES
+@pytest.mark.parametrize("revision", ["0028", schema.head()], ids=["older", "head"])
+def test_owner_restores_table_with_forced_row_security(server, bare, tmp_path, table, revision):
+    downgrade(server, revision)
+    restrict_to_red(server, table)
+    run(server, f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
+    backup.backup(server, tmp_path / "backup", tables=APP_TABLES)
+    run(bare, f"GRANT CREATE ON SCHEMA public TO {ROLE}")
+    backup.restore(log_in(bare), tmp_path / "backup")
+    assert texts(bare, f"SELECT key FROM {table} ORDER BY key") == ["blue", "red"]
+    assert read_as_role(bare, table) == ["red"]
+
+
+@pytest.mark.parametrize("condition", ["key = current_tenant()", "key IN (TABLE members)"])
+@pytest.mark.parametrize(
+    ("kind", "visible", "skipped"), [("PERMISSIVE", ["red"], ["second"]), ("RESTRICTIVE", [], ["own", "second"])]
+)
+def test_policy_with_missing_prerequisite_is_skipped_without_exposing_rows(
+    server, bare, tmp_path, caplog, *, condition, kind, visible, skipped
+):
+    restrict_to_red(server, "mesh_state")
+    run(
+        server,
+        "CREATE FUNCTION current_tenant() RETURNS text RETURN 'blue'",
+        "CREATE TABLE members AS SELECT 'blue' AS tenant",
+        f"CREATE POLICY second ON mesh_state AS {kind} USING ({condition})",
+        "COMMENT ON POLICY second ON mesh_state IS 'Needs an object outside the backup'",
+    )
+    backup.backup(server, tmp_path / "backup")
+    backup.restore(bare, tmp_path / "backup")
+    assert read_as_role(bare, "mesh_state") == visible
+    assert skipped_policies(caplog) == skipped
+
+
+@TABLES
+def test_restrictive_policy_with_one_missing_role_does_not_expose_rows_to_its_other_roles(
+    server, bare, tmp_path, caplog, table
+):
+    restrict_to_red(server, table)
+    run(
+        server,
+        f"CREATE ROLE former_{ROLE}",
+        f"CREATE POLICY second ON {table} AS RESTRICTIVE TO {ROLE}, former_{ROLE} USING (false)",
+    )
+    backup.backup(server, tmp_path / "backup", tables=APP_TABLES)
+    run(server, f"DROP POLICY second ON {table}", f"DROP ROLE former_{ROLE}")
+    backup.restore(bare, tmp_path / "backup")
+    assert read_as_role(bare, table) == []
+    assert skipped_policies(caplog) == ["own", "second"]
