@@ -85,3 +85,7 @@ The statement returns the number of expired entries, the number of deleted chang
 is distributed.
 """
 MESSAGES = purge("timestamp < floor(extract(epoch FROM now() - :older_than))::bigint")
+MAY_HIDE_ROWS = Statement("""
+    SELECT bool_or(row_security_active(name))
+    FROM unnest(ARRAY['mesh_messages', 'mesh_deliveries', 'mesh_state', 'mesh_runtime_config']) AS name
+""")

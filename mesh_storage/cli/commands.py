@@ -213,8 +213,12 @@ def _maintain(options: argparse.Namespace, server: Server) -> Answer:
     """
     messages = None if options.messages_older_than is None else timedelta(seconds=options.messages_older_than)
     with _storage(server) as storage:
+        is_role_checked = False
         while True:
             try:
+                if not is_role_checked:
+                    _warn_of_hidden_rows(storage)
+                    is_role_checked = True
                 removed = storage.maintain(
                     changes_older_than=timedelta(seconds=options.changes_older_than), messages_older_than=messages
                 )
@@ -229,6 +233,16 @@ def _maintain(options: argparse.Namespace, server: Server) -> Answer:
                     return Exit.OK, fields, text
                 show(json.dumps(fields) if options.json else text)
             time.sleep(options.every)
+
+
+def _warn_of_hidden_rows(storage: MeshStorage) -> None:
+    with storage.begin() as uow:
+        if uow.maintenance.may_miss_rows():
+            show(
+                "mesh-storage: warning: row-level security limits maintenance to the rows that this role can see; "
+                "run it once per tenant, or as a role with BYPASSRLS",
+                error=True,
+            )
 
 
 def _verify_log(options: argparse.Namespace, server: Server) -> Answer:

@@ -1,5 +1,8 @@
 """Tests of a queue whose messages have a policy, while its deliveries are visible to all tenants."""
 
+import subprocess
+import sys
+
 import pytest
 
 from mesh_storage import ConflictError, Message
@@ -56,6 +59,16 @@ def test_maintain_and_redrive_keep_hidden_dead_letters_and_results(storage):
     with acting_as("red"):
         assert [outcome.result for outcome in storage.messages.results("red/1").items] == [b"ok"]
         assert ids(storage.messages.claim("gw")) == ["red/2"]
+
+
+@pytest.mark.slow
+def test_maintain_command_warns_only_if_policies_apply_to_its_role(tenant_url, mesh_storage_url):
+    def maintain(url):
+        command = [sys.executable, "-m", "mesh_storage", "maintain", "--url", url]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stderr
+
+    assert "BYPASSRLS" in maintain(tenant_url)
+    assert maintain(mesh_storage_url) == ""
 
 
 def test_sending_hidden_id_names_row_level_security(storage):

@@ -41,6 +41,10 @@ class Maintenance(DeliveryQueue):
             messages = self.remove_messages(retention_sql.MESSAGES, retention_sql.STEP, older_than=messages_older_than)
         return Maintained(expired, changes, messages)
 
+    def may_miss_rows(self) -> bool:
+        """Query whether row-level security can hide expired or old rows from the current role."""
+        return bool(self._fetch_value(retention_sql.MAY_HIDE_ROWS))
+
     def remove_messages(self, statements: StatementVariants, limit: int, **parameters: object) -> int:
         """Delete up to `limit` messages with one of the given purge statements, and return how many were deleted.
 
