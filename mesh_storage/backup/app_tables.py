@@ -58,7 +58,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> AppT
     needed = table_prerequisites.find(connection, location.tables.values(), oids.values())
     if grants := column(connection, _MISSING_GRANTS, [*oids.values(), *needed.sequences.values()]):
         raise ConfigurationError(
-            "this role may not read all of the application tables; run as their owner or a superuser: "
+            "this role may not read all of the application tables; run as an administrator or superuser: "
             + "; ".join(grants)
         )
     return AppTables(names, {table: oids[name] for table, name in names.items()}, needed)

@@ -12,9 +12,10 @@ from typing import IO
 
 import psycopg
 
-from mesh_storage.backup import client_tools, overwriting, row_security
+from mesh_storage.backup import client_tools, overwriting
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.row_security import RowSecurity
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, column, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -81,8 +82,9 @@ class Loaded:
     """The columns of each table in the archive."""
     add_foreign_keys: Callable[[], None]
     """Adds the foreign keys of the newly created tables. Call this function after all tables have their indexes."""
-    finish: Callable[[], None]
-    """Adds row-level security and the remaining comments. Call it last, since policies can apply to the owner."""
+    row_security: RowSecurity
+    add_comments: Callable[[], None]
+    """Adds the comments on constraints, policies, triggers and rules. Call this function last."""
 
 
 def load(connection: Driver, program: Path, dump: Path, selection: Selection, report: Report) -> Loaded:
@@ -93,7 +95,7 @@ def load(connection: Driver, program: Path, dump: Path, selection: Selection, re
         options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
         with client_tools.output([program, *options, dump], path=dump) as output:
             script.run(output)
-    return Loaded(script.columns, script.add_foreign_keys, script.finish)
+    return Loaded(script.columns, script.add_foreign_keys, script.row_security, script.add_comments)
 
 
 def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
@@ -148,8 +150,7 @@ class _Script:
         self._name = self._kind = b""
         """The name and type from the current entry's header. Both are empty in the preamble of the script."""
         self._foreign_keys: list[bytes] = []
-        self._policies: list[row_security.Policy] = []
-        self._enable_row_security: list[bytes] = []
+        self.row_security = RowSecurity()
         self._comments: list[bytes] = []
         """The comments on objects that the restore may postpone or skip."""
         self.columns: dict[Name, list[str]] = {}
@@ -193,14 +194,14 @@ class _Script:
         kind = self._kind
         self._entry = []
         self._kind = b""
-        if not entry or (kind and not self._creates(entry)):
+        if kind == b"POLICY":
+            self.row_security.add_policy(self._name.decode(), entry)
+        elif kind in (b"TABLE", b"ROW SECURITY"):  # pg_dump writes FORCE as part of the table's definition.
+            self.row_security.add_settings(entry)
+        if not entry or kind in (b"POLICY", b"ROW SECURITY") or (kind and not self._creates(entry)):
             return
         if kind == b"FK CONSTRAINT":
             self._foreign_keys.append(entry)
-        elif kind == b"POLICY":
-            self._policies.append(row_security.Policy.parse(self._name.decode(), entry))
-        elif kind == b"ROW SECURITY":
-            self._enable_row_security.append(entry)
         elif kind == b"COMMENT" and self._name.startswith((b"POLICY ", b"TRIGGER ", b"RULE ", b"CONSTRAINT ")):
             self._comments.append(entry)
         else:
@@ -229,10 +230,8 @@ class _Script:
                 extra={"event": "restore", "foreign_keys": missing},
             )
 
-    def finish(self) -> None:
-        for entry in self._enable_row_security:
-            self._connection.execute(entry)
-        row_security.create_policies(self._connection, self._policies)
+    def add_comments(self) -> None:
+        """Add the postponed comments, except those whose object was skipped."""
         for entry in self._comments:
             with suppress(psycopg.errors.UndefinedObject), self._connection.transaction():
                 self._connection.execute(entry)

@@ -12,7 +12,13 @@ import sqlalchemy.exc
 
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.errors import ConflictError, InvalidInputError, SchemaMismatchError, connection_refused
+from mesh_storage.errors import (
+    ConfigurationError,
+    ConflictError,
+    InvalidInputError,
+    SchemaMismatchError,
+    connection_refused,
+)
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, table_lookup
@@ -31,7 +37,7 @@ while."""
 @contextmanager
 def connected(server: Server) -> Generator[Driver]:
     """Open a connection for long-running work, with all timeouts disabled except `lock_timeout`."""
-    with translated(), engine.connect(server.connect) as connection:
+    with translated(), _explain_missing_privilege(), engine.connect(server.connect) as connection:
         set_up(connection)
         yield connection
 
@@ -39,11 +45,29 @@ def connected(server: Server) -> Generator[Driver]:
 @contextmanager
 def transaction(server: Server) -> Generator[tuple[sqlalchemy.Connection, Driver]]:
     """Run the block in a transaction for long-running work. Migrations can run in the same transaction."""
-    with translated(), _connect({**server.connect, "tcp_user_timeout": _STALL_MS}) as session, session.begin():
+    with (
+        translated(),
+        _explain_missing_privilege(),
+        _connect({**server.connect, "tcp_user_timeout": _STALL_MS}) as session,
+        session.begin(),
+    ):
         connection: Driver | None = session.connection.driver_connection
         assert connection is not None, "connected above"
         set_up(connection)
         yield session, connection
+
+
+@contextmanager
+def _explain_missing_privilege() -> Generator[None]:
+    try:
+        yield
+    except psycopg.errors.InsufficientPrivilege as error:
+        raise ConfigurationError(
+            f"this role lacks a privilege ({error.diag.message_primary}); back up as the --reader of mesh-storage "
+            "roles, and restore as a role that owns the tables and has CREATE on their schema. If a policy applies to "
+            "the role, it also needs BYPASSRLS (see docs/roles.md)",
+            sqlstate=error.sqlstate,
+        ) from error
 
 
 def _connect(arguments: dict[str, Any]) -> sqlalchemy.Connection:

@@ -49,6 +49,8 @@ def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Locat
             migrate(session, revision)
     except sqlalchemy.exc.DBAPIError as error:
         refusal = error.orig
+        if isinstance(refusal, psycopg.errors.InsufficientPrivilege):
+            raise refusal from None  # The role is the cause, and `catalog.transaction` names the remedy.
         if not isinstance(refusal, psycopg.Error) or (refusal.sqlstate or "")[:2] not in _BLOCKING_SQLSTATE_CLASSES:
             raise
         raise ConflictError(

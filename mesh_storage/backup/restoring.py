@@ -61,8 +61,8 @@ def restore(
     table outside the backup is restored only if that table exists.
 
     Existing tables are truncated and reloaded without firing their triggers, and user-defined objects on them are
-    preserved. A backup with an older schema is upgraded to the head revision. If the library tables already existed,
-    the upgrade runs in the restore transaction. Otherwise, the upgrade runs after the restore has been committed.
+    preserved. A backup with an older schema is upgraded to the head revision. If the library tables already existed or
+    the backup has row-level security, the upgrade runs in the restore transaction. Otherwise, it follows the commit.
 
     Args:
         server: The server that hosts the target database.
@@ -140,6 +140,7 @@ def restore_checked(
         if [*existing.location.tables] == [table_names.VERSION_TABLE]:
             execute(connection, f"DROP TABLE {quoted(manifest.namespace, table_names.VERSION_TABLE)}")
             existing = replace(existing, location=replace(existing.location, tables={}))
+        new_tables = _list_new_tables(existing, manifest)
         foreign_keys = overwriting.empty(existing)
         # The previous release records its own head revision in a backup of a newer schema, but the rows may fit only
         # the newer schema.
@@ -152,13 +153,15 @@ def restore_checked(
         with overwriting.prepare_for_load(existing, foreign_keys, report):
             loaded = archive.load(connection, tools.directory / "pg_restore", source / DUMP, selection, report)
         loaded.add_foreign_keys()
-        _complete(session, existing, manifest)
-        loaded.finish()
+        # Sessions that wait for existing tables must find the schema that they expect, and policies could block a
+        # later upgrade.
+        upgrade_before_commit = bool(location.tables) or loaded.row_security.is_used
+        _complete(session, existing, manifest, upgrade=upgrade_before_commit)
+        loaded.row_security.apply(connection, new_tables)
+        loaded.add_comments()
     newer_tables.warn_of_mismatch(manifest, loaded.columns)
-    if not location.tables and (manifest.revision, _version_table(manifest)) != (
-        schema.head(),
-        table_names.VERSION_TABLE,
-    ):
+    is_current = manifest.revision == schema.head() and _version_table(manifest) == table_names.VERSION_TABLE
+    if not upgrade_before_commit and not is_current:
         schema.upgrade_server(server)
 
 
@@ -170,6 +173,18 @@ def _inspect_target(connection: Driver, manifest: Manifest) -> overwriting.Exist
 def _version_table(manifest: Manifest) -> str:
     former = table_names.FORMER_VERSION_TABLE
     return former if former in manifest.ours else table_names.VERSION_TABLE
+
+
+def _as_dumped(connection: Driver, name: Name) -> str:
+    return str(value(connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *name))
+
+
+def _list_new_tables(existing: overwriting.Existing, manifest: Manifest) -> list[str]:
+    """Return the backup's tables that either the archive or a migration will create."""
+    excluded = {*existing.location.tables, table_names.FORMER_VERSION_TABLE}  # The upgrade renames the latter.
+    names = [name for table, name in manifest.ours.items() if table not in excluded]
+    names += manifest.own_tables.values()
+    return [_as_dumped(existing.connection, name) for name in names if name not in existing.app_owned]
 
 
 def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selection:
@@ -195,19 +210,20 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
         with archive.translate_missing_prerequisites():
             table_prerequisites.create(connection, manifest)
 
-    def as_dumped(name: Name) -> str:
-        return str(value(connection, "SELECT format('%%I.%%I', %s::text, %s::text)", *name))
-
     everything = not to_refill and new_sequences == sequences
     return archive.Selection(
         app_owned=manifest.own_tables.values(),
-        to_create=None if everything else [as_dumped(name) for name in (*to_create, *new_sequences)],
-        to_refill={as_dumped(name): as_dumped(name_here) for name, name_here in to_refill.items()},
+        to_create=None if everything else [_as_dumped(connection, name) for name in (*to_create, *new_sequences)],
+        to_refill={
+            _as_dumped(connection, name): _as_dumped(connection, name_here) for name, name_here in to_refill.items()
+        },
         rows=sum(manifest.rows.values()),
     )
 
 
-def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, manifest: Manifest) -> None:
+def _complete(
+    session: sqlalchemy.Connection, existing: overwriting.Existing, manifest: Manifest, *, upgrade: bool
+) -> None:
     """Check the loaded rows against the manifest, then update the sequences, change log, schema and statistics."""
     connection = existing.connection
     location = existing.location
@@ -230,8 +246,7 @@ def _complete(session: sqlalchemy.Connection, existing: overwriting.Existing, ma
             execute(connection, f"UPDATE {version_table} SET version_num = {literals(location.oldest_release)}")
         if manifest.revision >= library_triggers.SINCE:
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
-        # Upgrade before the commit, so that sessions waiting for the tables find the schema that they expect.
-        if location.tables:
+        if upgrade:
             migrate_for_restore.bring_to(session, connection, catalog.locate(connection), schema.head())
     # Run ANALYZE before the commit, so that it cannot fail after the restore has been committed.
     execute(connection, f"ANALYZE {', '.join(quoted(*name) for name in counted.values())}")

@@ -322,7 +322,7 @@ def test_backup_error_lists_grants_needed_to_read_application_tables(service: Se
     try:
         roles.grants_on(service, None, role, None, ["alembic_version"], apply=True)
         reader = Server({**service.connect, "user": role, "password": "hush"})
-        with pytest.raises(ConfigurationError, match="run as their owner or a superuser: ") as refused:
+        with pytest.raises(ConfigurationError, match="run as an administrator or superuser: ") as refused:
             backup.backup(reader, tmp_path / "backup", tables=TABLES)
         run(service, str(refused.value).partition("superuser: ")[2])
         backup.backup(reader, tmp_path / "backup", tables=TABLES)

@@ -1,4 +1,4 @@
-"""Tests that a restore never shows a role more rows than it saw in the original database."""
+"""Tests that a restore keeps row-level security, and warns when it cannot."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from mesh_storage import backup, schema
+from mesh_storage import ConfigurationError, backup, schema
 from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import contents, definition, downgrade, run, texts
 
@@ -70,7 +70,7 @@ def test_restore_of_dropped_table_keeps_tenants_isolated(server, tmp_path, table
 
 
 @TABLES
-@pytest.mark.parametrize("revision", ["0028", schema.head()], ids=["older", "head"])
+@pytest.mark.parametrize("revision", ["0002", "0009", "0028", schema.head()])
 def test_owner_restores_table_with_forced_row_security(server, bare, tmp_path, table, revision):
     downgrade(server, revision)
     restrict_to_red(server, table)
@@ -80,6 +80,9 @@ def test_owner_restores_table_with_forced_row_security(server, bare, tmp_path, t
     backup.restore(log_in(bare), tmp_path / "backup")
     assert texts(bare, f"SELECT key FROM {table} ORDER BY key") == ["blue", "red"]
     assert read_as_role(bare, table) == ["red"]
+    assert texts(bare, "TABLE mesh_revision") == [schema.head()]
+    with pytest.raises(ConfigurationError, match="BYPASSRLS"):
+        backup.restore(log_in(bare), tmp_path / "backup", overwrite=True)
 
 
 @pytest.mark.parametrize("condition", ["key = current_tenant()", "key IN (TABLE members)"])
@@ -118,3 +121,48 @@ def test_restrictive_policy_with_one_missing_role_does_not_expose_rows_to_its_ot
     backup.restore(bare, tmp_path / "backup")
     assert read_as_role(bare, table) == []
     assert skipped_policies(caplog) == ["own", "second"]
+
+
+def test_policy_does_not_block_upgrade_of_its_column(server, bare, tmp_path):
+    downgrade(server, "0002")
+    run(server, "CREATE POLICY past ON nodes USING (created < now())")
+    backup.backup(server, tmp_path / "backup")
+    backup.restore(bare, tmp_path / "backup")
+    assert texts(bare, "SELECT polname FROM pg_policy") == ["past"]
+
+
+def test_existing_table_does_not_regain_policy_that_mentions_restored_table(server, tmp_path):
+    restrict_to_red(server, "mesh_state")
+    run(
+        server,
+        "CREATE TABLE members AS SELECT 'blue' AS tenant",
+        "CREATE POLICY wide ON mesh_state USING (key IN (TABLE members))",
+    )
+    backup.backup(server, tmp_path / "backup", tables=["members"])
+    run(server, "DROP POLICY wide ON mesh_state", "DROP TABLE members")
+    backup.restore(server, tmp_path / "backup", overwrite=True)
+    assert texts(server, "SELECT polname FROM pg_policy") == ["own"]
+
+
+def test_restore_protects_tables_that_it_adds_by_migration_and_warns_about_existing_ones(
+    server, bare, tmp_path, caplog
+):
+    restrict_to_red(server, "mesh_state")
+    restrict_to_red(server, "mesh_deliveries")
+    run(server, "ALTER TABLE mesh_deliveries FORCE ROW LEVEL SECURITY")
+    backup.backup(server, tmp_path / "backup", tables=APP_TABLES)
+    schema.upgrade_server(bare)
+    downgrade(bare, "0010")
+    caplog.clear()
+    backup.restore(bare, tmp_path / "backup")
+    assert texts(bare, "SELECT relname FROM pg_class WHERE relrowsecurity AND relforcerowsecurity") == [
+        "mesh_deliveries"
+    ]
+    assert texts(bare, "SELECT tablename FROM pg_policies") == ["mesh_deliveries"]
+    assert [record.left_out for record in caplog.records if hasattr(record, "left_out")] == [["public.mesh_state"]]
+
+
+def test_restore_without_schema_privilege_names_it(server, bare, tmp_path):
+    backup.backup(server, tmp_path / "backup")
+    with pytest.raises(ConfigurationError, match=r"schema public.*CREATE on their schema"):
+        backup.restore(log_in(bare), tmp_path / "backup")
