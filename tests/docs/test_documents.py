@@ -208,6 +208,9 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
             (tmp_path / "device.py").write_text(device.text.replace(documented, address[0]))
             script = calls.text.replace(documented, address[0])
             assert run("bash", "-euc", script, cwd=tmp_path, no_proxy="127.0.0.1") == (0, calls.output)
+            (tmp_path / "binary").write_bytes(b"\xff")
+            post = ["curl", "-sw", " %{http_code}", "--data-binary", "@binary", f"{address[0]}/devices/gw-1/commands"]
+            assert run(*post, cwd=tmp_path, no_proxy="127.0.0.1") == (0, '{"detail":"the body must be UTF-8"} 422')
         finally:
             server.terminate()
 
