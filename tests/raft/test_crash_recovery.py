@@ -173,9 +173,11 @@ def test_raft_writes_are_atomic_when_server_crashes_during_commit(server: Postgr
     """The server is killed after it has written the commit record, while it waits for a nonexistent standby."""
     with MeshStorage.open(server.url) as storage:
         storage.run(lambda uow: uow.consensus_log.append_entries(1, 0, 0, [(1, n, "old") for n in (1, 2, 3)], 2))
+    # Restart the server, because a reload takes effect asynchronously, and an earlier commit would not wait.
+    server.stop(signal.SIGKILL)
+    server.start("-c", "synchronous_standby_names=nobody")
+    with MeshStorage.open(server.url) as storage:
         with psycopg.connect(**server.connect, autocommit=True) as admin:
-            admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-            admin.execute("SELECT pg_reload_conf()")
 
             def is_in_commit() -> bool:
                 waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
