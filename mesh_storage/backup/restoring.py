@@ -157,7 +157,8 @@ def restore_checked(
         # later upgrade.
         upgrade_before_commit = bool(location.tables) or loaded.row_security.is_used
         _complete(session, existing, manifest, upgrade=upgrade_before_commit)
-        loaded.row_security.apply(connection, new_tables)
+        library_tables = [_as_dumped(connection, name) for name in manifest.ours.values()]
+        loaded.row_security.apply(connection, new_tables, library_tables)
         loaded.add_comments()
     newer_tables.warn_of_mismatch(manifest, loaded.columns)
     is_current = manifest.revision == schema.head() and _version_table(manifest) == table_names.VERSION_TABLE

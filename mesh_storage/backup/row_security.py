@@ -32,6 +32,11 @@ class _Policy:
     statement: bytes
     """The SQL, in the encoding of the archive."""
 
+    def reads(self, table: str) -> bool:
+        """Return whether the policy names another table. pg_dump qualifies every name with its schema."""
+        pattern = rb'(?<![\w."])' + re.escape(table.encode()) + rb'(?![\w"])'
+        return table != self.table and re.search(pattern, self.statement) is not None
+
 
 class RowSecurity:
     """The row-level security in an archive.
@@ -58,12 +63,14 @@ class RowSecurity:
             raise InvalidInputError(f"the format of the policy {label} in the backup is unknown", field="path")
         self._policies.append(_Policy(label, table=match[1], is_restrictive=bool(match[2]), statement=entry))
 
-    def apply(self, connection: Driver, new_tables: Collection[str]) -> None:
+    def apply(self, connection: Driver, new_tables: Collection[str], library_tables: Collection[str]) -> None:
         """Protect the new tables, and warn about existing tables that are protected only in the backup."""
         for table, setting in self._settings:
             if table in new_tables:
                 execute(connection, f"ALTER TABLE {table} {setting} ROW LEVEL SECURITY")
-        _create_policies(connection, [policy for policy in self._policies if policy.table in new_tables])
+        _create_policies(
+            connection, [policy for policy in self._policies if policy.table in new_tables], library_tables
+        )
         enabled = [table for table, setting in self._settings if setting == "ENABLE"]
         if unprotected := column(connection, _UNPROTECTED, enabled):
             logger.warning(
@@ -74,27 +81,38 @@ class RowSecurity:
             )
 
 
-def _create_policies(connection: Driver, policies: list[_Policy]) -> None:
-    """Create the policies, and skip those that need something that the database lacks, such as a role or function.
+def _create_policies(connection: Driver, policies: list[_Policy], library_tables: Collection[str]) -> None:
+    """Create the policies, except those that the database rejects and those that could then expose rows."""
+    skipped = {policy: cause for policy in policies if (cause := _try_policy(connection, policy))}
+    # A backup has everything that an application table's policy needs, except roles. A missing role alone is no reason
+    # to close other tables.
+    pending = [policy for policy in skipped if policy.is_restrictive or policy.table in library_tables]
+    while pending:
+        missing = pending.pop()
+        for policy in policies:
+            loses_restriction = missing.is_restrictive and policy.table == missing.table and not policy.is_restrictive
+            # Hidden rows widen a policy that reads them with NOT IN or NOT EXISTS.
+            if policy not in skipped and (loses_restriction or policy.reads(missing.table)):
+                skipped[policy] = f"it could expose rows without the policy {missing.label}"
+                pending.append(policy)
+    for policy in policies:
+        if policy in skipped:
+            _warn_skipped(policy, skipped[policy])
+        else:
+            connection.execute(policy.statement)
 
-    Without a permissive policy, roles see fewer of the table's rows. Without a restrictive one they would see more, so
-    the table's permissive policies are then skipped too.
-    """
-    closed_tables = set[str]()
-    for policy in sorted(policies, key=lambda policy: not policy.is_restrictive):
-        if policy.table in closed_tables and not policy.is_restrictive:
-            _warn_skipped(policy, "a restrictive policy of its table was skipped")
-            continue
-        try:
-            with connection.transaction():
-                connection.execute(policy.statement)
-        except (psycopg.ProgrammingError, psycopg.DataError) as error:
-            _warn_skipped(policy, error.diag.message_primary)
-            if policy.is_restrictive:
-                closed_tables.add(policy.table)
+
+def _try_policy(connection: Driver, policy: _Policy) -> str | None:
+    """Return the reason why the policy cannot be created, such as a missing role or function, or None if it can."""
+    try:
+        with connection.transaction(force_rollback=True):
+            connection.execute(policy.statement)
+    except (psycopg.ProgrammingError, psycopg.DataError) as error:
+        return error.diag.message_primary
+    return None
 
 
-def _warn_skipped(policy: _Policy, cause: str | None) -> None:
+def _warn_skipped(policy: _Policy, cause: str) -> None:
     logger.warning(
         "policy skipped: %s (%s); create it before you grant access",
         policy.label,

@@ -166,3 +166,22 @@ def test_restore_without_schema_privilege_names_it(server, bare, tmp_path):
     backup.backup(server, tmp_path / "backup")
     with pytest.raises(ConfigurationError, match=r"schema public.*CREATE on their schema"):
         backup.restore(log_in(bare), tmp_path / "backup")
+
+
+def test_skipped_library_policy_does_not_widen_policies_that_read_its_table(server, bare, tmp_path, caplog):
+    run(
+        server,
+        "CREATE FUNCTION is_allowed() RETURNS boolean RETURN true",
+        "CREATE TABLE notes AS SELECT key FROM mesh_state",
+        *(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY" for table in ("mesh", "mesh_state", "notes")),
+        "CREATE POLICY missing ON mesh USING (is_allowed())",
+        "CREATE POLICY direct ON notes USING (NOT EXISTS (SELECT FROM mesh))",
+        "CREATE POLICY indirect ON mesh_state USING (key NOT IN (TABLE notes))",
+        "CREATE POLICY unrelated ON nodes USING (EXISTS (SELECT FROM mesh_messages))",
+    )
+    backup.backup(server, tmp_path / "backup", tables=["notes"])
+    backup.restore(bare, tmp_path / "backup")
+    run(bare, f"GRANT SELECT ON mesh TO {ROLE}")
+    assert read_as_role(bare, "notes") == []
+    assert skipped_policies(caplog) == ["direct", "indirect", "missing"]
+    assert texts(bare, "SELECT polname FROM pg_policy") == ["unrelated"]
