@@ -6,13 +6,16 @@ import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from weakref import WeakMethod
 
 from mesh_storage.aio.callbacks import call_handler, call_work, check_work
-from mesh_storage.aio.concurrency import run_gracefully
+from mesh_storage.aio.concurrency import AsyncPeriodicTask, run_gracefully
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.task_transaction import END_PREDECESSORS, AsyncTaskTransaction
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.task_grace import AsyncGracePeriod
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import AsyncLazyUnitOfWorkContext, AsyncUnitOfWorkContext
 from mesh_storage.aio.waiter import interruptible_sleep
@@ -26,7 +29,7 @@ from mesh_storage.messaging.consumer_options import (
 )
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import TaskOutage
+from mesh_storage.postgres.transaction.outage import LogThrottle, TaskOutage
 from mesh_storage.tables import validation
 from mesh_storage.util.callbacks import check_arguments, check_done
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
@@ -38,6 +41,8 @@ _MAX_SLEEP_S = 30.0
 """The schedule is read again after this time, because an operator or a restore may have changed it."""
 _BUSY_POLL_S = 1.0
 _STOP_CHECK_S = 0.05
+_SLOW_INTERVALS = 3
+_MIN_SLOW_S = 0.5
 _INSUFFICIENT_PRIVILEGE = "42501"
 _READING = TransactionOptions(read_only=True, timeout=5.0, overflow=True)
 _WRITING = TransactionOptions(timeout=5.0, overflow=True)
@@ -59,6 +64,7 @@ class AsyncTaskLoop:
         *,
         name: str,
         interval: Duration,
+        grace: Duration | None,
         stop: Stop | None,
     ) -> None:
         self._storage = storage
@@ -66,6 +72,10 @@ class AsyncTaskLoop:
         self._name = validation.text("name", name, MAX_NAME_LENGTH)
         self._key = SCHEDULE_PREFIX + self._name
         self._interval = check_seconds("interval", interval, YEAR_S)
+        grace_s = 0.0 if grace is None else check_seconds("grace", grace, YEAR_S, shortest=0)
+        self._grace = AsyncGracePeriod(storage, pool, self._name, grace_s)
+        self._slow_s = max(self._interval * _SLOW_INTERVALS, _MIN_SLOW_S)
+        self._slow_runs = LogThrottle()
         check_work("work", work)
         check_arguments("work", work, "uow")
         self._work = work
@@ -75,7 +85,8 @@ class AsyncTaskLoop:
 
     async def run(self) -> None:
         """Run the task whenever it is due, until the loop is stopped."""
-        await run_gracefully(self._repeat, self._end)
+        async with self._grace:
+            await run_gracefully(self._repeat, self._end)
 
     def _end(self) -> None:
         self._has_ended = True
@@ -96,8 +107,17 @@ class AsyncTaskLoop:
 
     async def _run_if_due(self) -> float:
         """Return the seconds until the schedule should be read again."""
-        schedule, _, now = await self._read_schedule()
-        if (remaining := schedule.find_next_run(self._interval) - now) > 0:
+        schedule, version, now = await self._read_schedule()
+        if not version:  # The task must be listed, and become overdue, even if its first run never starts or ends.
+            await self._create_schedule(schedule)
+        next_run = schedule.find_next_run(self._interval)
+        if next_run > now + self._interval:
+            with suppress(ConflictError):
+                await self._write_schedule(schedule.note_clock_reset(self._interval, now), version)
+            return 0.0
+        if next_run > now:
+            return next_run - now
+        if remaining := await self._grace.read_remaining():
             return remaining
         holder = f"{socket.gethostname()}:{os.getpid()}".encode()
         lease = AsyncLease(self._storage, self._pool, LEASE_PREFIX + self._name, holder, ttl=_LEASE_S, wait=0)
@@ -105,17 +125,20 @@ class AsyncTaskLoop:
             async with lease:
                 await self._end_predecessors()
                 schedule, version, now = await self._read_schedule()
-                if not version:  # The task must be listed, and become overdue, even if its first run never ends.
-                    version = await self._write_schedule(schedule, version)
-                if schedule.find_next_run(self._interval) <= now and not self._is_stopping():
+                is_due = version and schedule.find_next_run(self._interval) <= now
+                # The statements since the last check may have waited through an outage.
+                if is_due and not await self._grace.read_remaining() and not self._is_stopping():
                     await self._run_once(lease, schedule, version, now)
         except ConflictError:  # Another process holds the lease, or has changed the schedule.
+            await self._limit_lease()
             return min(self._interval / 2, _BUSY_POLL_S)
         return 0.0
 
     async def _run_once(self, lease: AsyncLease, schedule: TaskSchedule, version: int, started: float) -> None:
         context = _RunContext(self._storage, self._pool, TransactionOptions(fence=lease.fence(self._storage)))
         context.handler = self._work
+        # A timer also reports a run that never ends.
+        timer = AsyncPeriodicTask(WeakMethod(self._log_slow_run), self._slow_s)
         try:
             async with context as uow:
                 check_done("work", await call_handler(call_work, self._work, uow))
@@ -130,6 +153,8 @@ class AsyncTaskLoop:
             *_, now = await self._read_schedule()
             # If the commit has succeeded despite the error, or another process has run the task, the version differs.
             await self._write_schedule(schedule.note_failure(self._interval, now, reason), version)
+        finally:
+            await timer.stop()
 
     async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
@@ -141,9 +166,29 @@ class AsyncTaskLoop:
             return TaskSchedule(self._interval, due=now, next_run=now), 0, now
         return TaskSchedule.decode(self._name, entry.value), entry.version or 0, now
 
-    async def _write_schedule(self, schedule: TaskSchedule, version: int) -> int:
+    async def _write_schedule(self, schedule: TaskSchedule, version: int) -> None:
         async with AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING) as uow:
-            return (await uow.state.put(self._key, schedule.encode(), if_version=version)).version or 0
+            await uow.state.put(self._key, schedule.encode(), if_version=version)
+
+    async def _create_schedule(self, schedule: TaskSchedule) -> None:
+        try:
+            await self._write_schedule(schedule, 0)
+        except ConflictError as error:
+            if not error.actual:
+                raise ConflictError(
+                    f"the name of task {self._name!r} is taken, probably by a schedule that row-level security hides "
+                    "from this role; use names that are unique across tenants"
+                ) from error
+
+    async def _limit_lease(self) -> None:
+        """Shorten a lease from before the clock was set back. Its holder may have died, or else will renew it."""
+        context = AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING._replace(autocommit=True))
+        async with context as uow:
+            entry = await uow.state.find(LEASE_PREFIX + self._name)
+            latest = await _read_clock(context.transaction) + _LEASE_S
+            if entry and entry.version and entry.expires_at and entry.expires_at.timestamp() > latest:
+                with suppress(ConflictError):
+                    await uow.state.touch(entry.key, if_version=entry.version, ttl=_LEASE_S)
 
     async def _end_predecessors(self) -> None:
         try:
@@ -155,6 +200,16 @@ class AsyncTaskLoop:
             logger.warning(
                 "could not end the transaction of a stalled run; run the task with the same role in all processes",
                 extra={"event": "task", "task": self._name},
+            )
+
+    async def _log_slow_run(self) -> None:
+        if self._slow_runs.due():
+            logger.warning(
+                "task %r has been running for %g s, far longer than its interval of %g s",
+                self._name,
+                self._slow_s,
+                self._interval,
+                extra={"event": "task", "task": self._name, "duration_s": self._slow_s},
             )
 
     def _log_failure(self, error: Exception, attempts: int) -> None:

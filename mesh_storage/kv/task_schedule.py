@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 
 from mesh_storage.errors import ConflictError
@@ -10,8 +11,11 @@ from mesh_storage.util.backoff import with_jitter
 
 SCHEDULE_PREFIX = "mesh_storage/tasks/"
 LEASE_PREFIX = "mesh_storage/task-leases/"
+UPTIME_PREFIX = "mesh_storage/task-uptimes/"
 MAX_NAME_LENGTH = 200
 _MAX_DOUBLINGS = 30
+_MAX_TIME = 2e11
+"""A Unix time that `datetime` can still represent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +35,17 @@ class TaskSchedule:
     @classmethod
     def decode(cls, name: str, value: bytes) -> TaskSchedule:
         """Read a stored schedule, ignoring any fields that a later release has added."""
-        try:
+        with suppress(ValueError, KeyError, TypeError, RecursionError):
             stored = json.loads(value)
-            return cls(**{field.name: stored[field.name] for field in fields(cls)})
-        except (ValueError, KeyError, TypeError):
-            raise ConflictError(
-                f"the state entry {SCHEDULE_PREFIX + name!r} is not a task's schedule; delete it, or rename the task"
-            ) from None
+            schedule = cls(**{field.name: stored[field.name] for field in fields(cls)})
+            numbers = [schedule.interval, schedule.due, schedule.next_run, schedule.failures]
+            numbers += [time for time in (schedule.last_success, schedule.last_failure) if time is not None]
+            if all(0 <= number < _MAX_TIME for number in numbers):
+                return schedule
+        raise ConflictError(
+            f"the state entry {SCHEDULE_PREFIX + name!r} is not a task's schedule; delete it with "
+            "`mesh-storage tasks delete`, or rename the task"
+        )
 
     def encode(self) -> bytes:
         """Return the stored form. The gauge of overdue tasks searches it for the text `"due": `."""
@@ -47,6 +55,10 @@ class TaskSchedule:
         """Return the time of the next run. A shorter interval than the stored one applies immediately."""
         previous = (self.last_failure if self.failures else None) or self.due - self.interval
         return min(self.next_run, previous + interval)
+
+    def note_clock_reset(self, interval: float, now: float) -> TaskSchedule:
+        """Return a schedule whose next run is one interval away, after the database's clock was set back."""
+        return replace(self, interval=interval, due=min(self.due, now + interval), next_run=now + interval)
 
     def note_success(self, interval: float, started: float, ended: float) -> TaskSchedule:
         due = started + interval

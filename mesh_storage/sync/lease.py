@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import logging
 import time
-from contextlib import suppress
 from typing import Self
 from weakref import WeakMethod
 
@@ -33,6 +32,8 @@ _POLL_S = 0.25
 """Maximum seconds between acquisition attempts, so that a released lease is noticed quickly."""
 _MAX_ATTEMPT_S = 5.0
 _MIN_ATTEMPT_S = 1.0
+_MAX_UNREADABLE = 3
+"""One conflict with an unreadable entry proves nothing, because its holder may just have released it."""
 
 
 class Lease:
@@ -104,6 +105,7 @@ class Lease:
         end = None if self._wait is None else now() + self._wait
         waiter = Waiter(self._pool, _POLL_S)
         last_error: MeshStorageError | None = None
+        has_warned = False
         while True:
             try:
                 if waiter.should_query():
@@ -113,6 +115,15 @@ class Lease:
                     message = f"lease {self._name!r} is held by another holder; retry, or increase `wait`"
                     last_error = ConflictError(message, actual=present.version, holder=present.value)
                     waiter.mark_valid(present.expires_at or MAX_TIME)
+            except ConflictError as error:
+                if end is None and not has_warned:  # No error will ever explain this wait.
+                    logger.warning(
+                        "lease %r is taken, probably by another tenant; use names that are unique across tenants",
+                        self._name,
+                        extra={"event": "lease", "lease": self._name},
+                    )
+                    has_warned = True
+                last_error = error
             except MeshStorageError as error:
                 # Timeouts and outages are retried. So is a commit that the synchronous standby did not confirm. In that
                 # case `_acquire` has already released the lease, so the retry is safe.
@@ -126,9 +137,14 @@ class Lease:
             time.sleep(min(waiter.next_delay, left))
 
     def _attempt(self, end: float | None) -> StateEntry | None:
-        """Acquire the lease and return None, or return the current holder's entry."""
+        """Acquire the lease and return None, or return the current holder's entry.
+
+        Raises:
+            ConflictError: The name is repeatedly taken by an entry that cannot be read.
+        """
         max_timeout = min(_MAX_ATTEMPT_S, self._ttl.total_seconds())
-        while True:
+        unreadable = 0
+        while unreadable < _MAX_UNREADABLE:
             left = max_timeout if end is None else min(max_timeout, end - now())
             timeout = max(_MIN_ATTEMPT_S, left)
             # Read first, because even an upsert that changes nothing locks the row and uses a transaction ID.
@@ -136,9 +152,16 @@ class Lease:
                 present = uow.state.find(self._name)
             if present is not None:
                 return present
-            with suppress(ConflictError):  # A conflict means that another process acquired the lease first.
+            try:
                 self._acquire(timeout)
+            except ConflictError as error:  # Another process has acquired the lease first.
+                unreadable = 0 if error.actual else unreadable + 1
+            else:
                 return None
+        raise ConflictError(
+            f"lease {self._name!r} is taken, probably by a holder that row-level security hides from this role; "
+            "use names that are unique across tenants"
+        )
 
     def _acquire(self, timeout: float) -> None:
         token = None

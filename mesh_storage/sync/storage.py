@@ -573,24 +573,29 @@ class MeshStorage(StorageView):
         interval: Duration,
         work: Callable[[UnitOfWork], object],
         *,
+        grace: Duration | None = None,
         stop: Stop | None = None,
     ) -> None:
         """Call `work(uow)` once per interval across all processes that use this name, until stopped.
 
-        The first run is immediate. The time of the next run commits together with the work's writes. A failed run is
-        rolled back, logged and retried, and the loop survives an outage. It ends in the same ways as `consume`.
+        Without `grace`, the first run is immediate. The time of the next run commits together with the work's writes.
+        A failed run is rolled back, logged and retried, and the loop survives an outage. It ends in the same ways as
+        `consume`.
 
         Args:
             name: The task's name, of at most 200 characters.
             interval: The time from the start of one run to the start of the next, at most a year.
             work: The function to call with a unit of work, which is committed when the function returns.
+            grace: Delay each run until the service has been able to reach the database for this long, at its first
+                start and after an outage. Restarting one of several processes causes no delay.
             stop: An event that ends the loop after the current run.
 
         Raises:
+            ConflictError: Another tenant has a task with this name, or the stored schedule is damaged.
             InvalidInputError: An argument is invalid.
         """
         check_open(closed=self._pool.closed)
-        TaskLoop(self, self._pool, work, name=name, interval=interval, stop=stop).run()
+        TaskLoop(self, self._pool, work, name=name, interval=interval, grace=grace, stop=stop).run()
 
     def health(self) -> Health:
         """Check that the database responds, accepts writes and has the current schema. This takes at most 2 s.

@@ -8,6 +8,8 @@ import logging
 import os
 import socket
 from collections.abc import Callable
+from contextlib import suppress
+from weakref import WeakMethod
 
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.kv.task_schedule import LEASE_PREFIX, MAX_NAME_LENGTH, SCHEDULE_PREFIX, TaskSchedule
@@ -19,13 +21,14 @@ from mesh_storage.messaging.consumer_options import (
 )
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import TaskOutage
+from mesh_storage.postgres.transaction.outage import LogThrottle, TaskOutage
 from mesh_storage.sync.callbacks import call_handler, call_work, check_work
-from mesh_storage.sync.concurrency import run_gracefully
+from mesh_storage.sync.concurrency import PeriodicTask, run_gracefully
 from mesh_storage.sync.lease import Lease
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.task_transaction import END_PREDECESSORS, TaskTransaction
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.sync.task_grace import GracePeriod
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.sync.unit_of_work_context import LazyUnitOfWorkContext, UnitOfWorkContext
 from mesh_storage.sync.waiter import interruptible_sleep
@@ -40,6 +43,8 @@ _MAX_SLEEP_S = 30.0
 """The schedule is read again after this time, because an operator or a restore may have changed it."""
 _BUSY_POLL_S = 1.0
 _STOP_CHECK_S = 0.05
+_SLOW_INTERVALS = 3
+_MIN_SLOW_S = 0.5
 _INSUFFICIENT_PRIVILEGE = "42501"
 _READING = TransactionOptions(read_only=True, timeout=5.0, overflow=True)
 _WRITING = TransactionOptions(timeout=5.0, overflow=True)
@@ -61,6 +66,7 @@ class TaskLoop:
         *,
         name: str,
         interval: Duration,
+        grace: Duration | None,
         stop: Stop | None,
     ) -> None:
         self._storage = storage
@@ -68,6 +74,10 @@ class TaskLoop:
         self._name = validation.text("name", name, MAX_NAME_LENGTH)
         self._key = SCHEDULE_PREFIX + self._name
         self._interval = check_seconds("interval", interval, YEAR_S)
+        grace_s = 0.0 if grace is None else check_seconds("grace", grace, YEAR_S, shortest=0)
+        self._grace = GracePeriod(storage, pool, self._name, grace_s)
+        self._slow_s = max(self._interval * _SLOW_INTERVALS, _MIN_SLOW_S)
+        self._slow_runs = LogThrottle()
         check_work("work", work)
         check_arguments("work", work, "uow")
         self._work = work
@@ -77,7 +87,8 @@ class TaskLoop:
 
     def run(self) -> None:
         """Run the task whenever it is due, until the loop is stopped."""
-        run_gracefully(self._repeat, self._end)
+        with self._grace:
+            run_gracefully(self._repeat, self._end)
 
     def _end(self) -> None:
         self._has_ended = True
@@ -98,8 +109,17 @@ class TaskLoop:
 
     def _run_if_due(self) -> float:
         """Return the seconds until the schedule should be read again."""
-        schedule, _, now = self._read_schedule()
-        if (remaining := schedule.find_next_run(self._interval) - now) > 0:
+        schedule, version, now = self._read_schedule()
+        if not version:  # The task must be listed, and become overdue, even if its first run never starts or ends.
+            self._create_schedule(schedule)
+        next_run = schedule.find_next_run(self._interval)
+        if next_run > now + self._interval:
+            with suppress(ConflictError):
+                self._write_schedule(schedule.note_clock_reset(self._interval, now), version)
+            return 0.0
+        if next_run > now:
+            return next_run - now
+        if remaining := self._grace.read_remaining():
             return remaining
         holder = f"{socket.gethostname()}:{os.getpid()}".encode()
         lease = Lease(self._storage, self._pool, LEASE_PREFIX + self._name, holder, ttl=_LEASE_S, wait=0)
@@ -107,17 +127,20 @@ class TaskLoop:
             with lease:
                 self._end_predecessors()
                 schedule, version, now = self._read_schedule()
-                if not version:  # The task must be listed, and become overdue, even if its first run never ends.
-                    version = self._write_schedule(schedule, version)
-                if schedule.find_next_run(self._interval) <= now and not self._is_stopping():
+                is_due = version and schedule.find_next_run(self._interval) <= now
+                # The statements since the last check may have waited through an outage.
+                if is_due and not self._grace.read_remaining() and not self._is_stopping():
                     self._run_once(lease, schedule, version, now)
         except ConflictError:  # Another process holds the lease, or has changed the schedule.
+            self._limit_lease()
             return min(self._interval / 2, _BUSY_POLL_S)
         return 0.0
 
     def _run_once(self, lease: Lease, schedule: TaskSchedule, version: int, started: float) -> None:
         context = _RunContext(self._storage, self._pool, TransactionOptions(fence=lease.fence(self._storage)))
         context.handler = self._work
+        # A timer also reports a run that never ends.
+        timer = PeriodicTask(WeakMethod(self._log_slow_run), self._slow_s)
         try:
             with context as uow:
                 check_done("work", call_handler(call_work, self._work, uow))
@@ -132,6 +155,8 @@ class TaskLoop:
             *_, now = self._read_schedule()
             # If the commit has succeeded despite the error, or another process has run the task, the version differs.
             self._write_schedule(schedule.note_failure(self._interval, now, reason), version)
+        finally:
+            timer.stop()
 
     def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
         """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
@@ -143,9 +168,29 @@ class TaskLoop:
             return TaskSchedule(self._interval, due=now, next_run=now), 0, now
         return TaskSchedule.decode(self._name, entry.value), entry.version or 0, now
 
-    def _write_schedule(self, schedule: TaskSchedule, version: int) -> int:
+    def _write_schedule(self, schedule: TaskSchedule, version: int) -> None:
         with UnitOfWorkContext(self._storage, self._pool, _WRITING) as uow:
-            return (uow.state.put(self._key, schedule.encode(), if_version=version)).version or 0
+            uow.state.put(self._key, schedule.encode(), if_version=version)
+
+    def _create_schedule(self, schedule: TaskSchedule) -> None:
+        try:
+            self._write_schedule(schedule, 0)
+        except ConflictError as error:
+            if not error.actual:
+                raise ConflictError(
+                    f"the name of task {self._name!r} is taken, probably by a schedule that row-level security hides "
+                    "from this role; use names that are unique across tenants"
+                ) from error
+
+    def _limit_lease(self) -> None:
+        """Shorten a lease from before the clock was set back. Its holder may have died, or else will renew it."""
+        context = UnitOfWorkContext(self._storage, self._pool, _WRITING._replace(autocommit=True))
+        with context as uow:
+            entry = uow.state.find(LEASE_PREFIX + self._name)
+            latest = _read_clock(context.transaction) + _LEASE_S
+            if entry and entry.version and entry.expires_at and entry.expires_at.timestamp() > latest:
+                with suppress(ConflictError):
+                    uow.state.touch(entry.key, if_version=entry.version, ttl=_LEASE_S)
 
     def _end_predecessors(self) -> None:
         try:
@@ -157,6 +202,16 @@ class TaskLoop:
             logger.warning(
                 "could not end the transaction of a stalled run; run the task with the same role in all processes",
                 extra={"event": "task", "task": self._name},
+            )
+
+    def _log_slow_run(self) -> None:
+        if self._slow_runs.due():
+            logger.warning(
+                "task %r has been running for %g s, far longer than its interval of %g s",
+                self._name,
+                self._slow_s,
+                self._interval,
+                extra={"event": "task", "task": self._name, "duration_s": self._slow_s},
             )
 
     def _log_failure(self, error: Exception, attempts: int) -> None:

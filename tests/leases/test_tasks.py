@@ -13,7 +13,7 @@ import pytest
 
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.cli import main
-from mesh_storage.kv.task_schedule import LEASE_PREFIX, SCHEDULE_PREFIX, TaskSchedule
+from mesh_storage.kv.task_schedule import LEASE_PREFIX, SCHEDULE_PREFIX, UPTIME_PREFIX, TaskSchedule
 from tests.support.both_apis import unwrapped, without_pooler
 from tests.support.helpers import executed, logged, refused
 from tests.support.processes import eventually
@@ -29,10 +29,10 @@ def storage(open_storage, mesh_storage_url):
 
 
 @contextmanager
-def running(storage, interval, work, loops=1):
+def running(storage, interval, work, loops=1, **options):
     stop = threading.Event()
     with ThreadPoolExecutor(loops) as threads:
-        futures = [threads.submit(storage.every, "t", interval, work, stop=stop) for _ in range(loops)]
+        futures = [threads.submit(storage.every, "t", interval, work, stop=stop, **options) for _ in range(loops)]
         try:
             yield
         finally:
@@ -182,3 +182,97 @@ def test_cancellation_lets_the_run_commit_and_invalid_arguments_are_rejected(mes
 
     tasks = []
     asyncio.run(run())
+
+
+def shift_uptime(raw, *, created, renewed):
+    """Move the times at which the task's uptime began and was last renewed, by numbers of seconds."""
+    raw.execute(
+        f"""UPDATE mesh_state SET created_at = created_at + '{created} s', updated_at = updated_at + '{renewed} s',
+        expires_at = expires_at + '{renewed} s' WHERE key = %s""",
+        [UPTIME_PREFIX + "t"],
+    )
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("renewed", [None, -60, HOUR], ids=["first start", "service outage", "clock set back"])
+def test_grace_delays_the_first_run(storage, raw, renewed):
+    if renewed is not None:
+        storage.state.put(UPTIME_PREFIX + "t", b"", ttl=1)
+        shift_uptime(raw, created=-HOUR, renewed=renewed)
+    started = time.time()
+    with running(storage, HOUR, count_run, loops=2, grace=0.5):
+        assert has_run(storage)
+    assert read_schedule(storage).last_success >= started + 0.5
+
+
+def test_grace_does_not_delay_a_process_that_joins_a_running_service(storage, raw):
+    with running(storage, HOUR, lambda _: None, grace=HOUR):
+        assert eventually(lambda: storage.state.find(UPTIME_PREFIX + "t"))
+        assert read_schedule(storage).last_success is None
+        shift_uptime(raw, created=-HOUR, renewed=0)
+        with running(storage, HOUR, count_run, grace=HOUR):
+            assert has_run(storage)
+
+
+@pytest.mark.extended
+@without_pooler
+def test_grace_applies_again_after_a_database_outage(open_storage, mesh_storage_url, tmp_path, raw):
+    live = "SELECT FROM mesh_state WHERE key = %s AND expires_at > now()"
+    runs = []
+    with (
+        relayed(mesh_storage_url, tmp_path) as relay,
+        open_storage(relay.url) as storage,
+        running(storage, 0.05, lambda _: runs.append(time.time()), grace=1.5),
+    ):
+        assert eventually(lambda: runs)
+        relay.stop()
+        assert eventually(lambda: not raw.execute(live, [UPTIME_PREFIX + "t"]).fetchall())
+        raw.execute("DELETE FROM mesh_state WHERE key = %s", [LEASE_PREFIX + "t"])
+        runs.clear()
+        recovered = time.time()
+        relay.start()
+        assert eventually(lambda: runs)
+    assert runs[0] >= recovered + 1.5
+
+
+@pytest.mark.extended
+def test_slow_run_is_logged_while_it_lasts_and_is_not_an_outage(storage, caplog):
+    resumed = threading.Event()
+    with running(storage, 0.05, lambda _: resumed.wait(60), grace=0.1):
+        assert eventually(lambda: "far longer than its interval" in caplog.text)
+        warned = time.time()
+        assert eventually(lambda: any(e.updated_at.timestamp() > warned for e in storage.state.stream(UPTIME_PREFIX)))
+        resumed.set()
+    assert [record["task"] for record in logged(caplog, "task")] == ["t"]
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_task_runs_after_the_clock_was_set_back(storage, has_failed):
+    ahead = time.time() + HOUR
+    schedule = TaskSchedule(0.1, due=ahead, next_run=ahead)
+    storage.state.put(
+        SCHEDULE_PREFIX + "t", (schedule.note_failure(0.1, ahead, "") if has_failed else schedule).encode()
+    )
+    with running(storage, 0.1, count_run):
+        assert has_run(storage, 2)
+
+
+def test_lease_of_a_dead_process_is_shortened_after_the_clock_was_set_back(storage):
+    storage.state.put(LEASE_PREFIX + "t", b"dead", ttl=HOUR)
+    with running(storage, 0.1, count_run):
+        assert eventually(lambda: storage.state.get(LEASE_PREFIX + "t").expires_at.timestamp() < time.time() + 11)
+
+
+def test_damaged_schedules_are_listed_beside_the_others(mesh_storage, capsys):
+    healthy = TaskSchedule(1, due=1.0, next_run=1.0)
+    damaged = [b"{}", b"\xff", b"[" * 10**5, replace(healthy, last_success="").encode()]
+    damaged += [replace(healthy, next_run=value).encode() for value in ("soon", None, 1e300, float("nan"))]
+    mesh_storage.state.put_many(
+        {f"{SCHEDULE_PREFIX}{n}": value for n, value in enumerate([*damaged, healthy.encode()])}
+    )
+    assert main(["tasks", "list", "--json", "--url", mesh_storage.url]) == 0
+    tasks = json.loads(capsys.readouterr().out)["items"]
+    assert [task["last_error"] for task in tasks] == ["damaged schedule"] * len(damaged) + [None]
+    assert tasks[0].keys() == tasks[-1].keys()
+    assert main(["tasks", "list", "--url", mesh_storage.url]) == 0
+    assert "mesh-storage tasks delete" in capsys.readouterr().err

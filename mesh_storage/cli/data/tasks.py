@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from datetime import UTC, datetime, timedelta
 
-from mesh_storage import MeshStorage, NotFoundError, StateEntry
-from mesh_storage.cli.data.display import Item, listing
+from mesh_storage import ConflictError, MeshStorage, NotFoundError, StateEntry
+from mesh_storage.cli.data.display import Item, listing, warn
 from mesh_storage.cli.output import Answer, Exit
 from mesh_storage.kv.task_schedule import LEASE_PREFIX, SCHEDULE_PREFIX, TaskSchedule
 
@@ -24,9 +24,14 @@ def _to_time(seconds: float | None) -> datetime | None:
     return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
 
 
-def _describe(entry: StateEntry, holders: dict[str, str]) -> Item:
+def _describe(options: argparse.Namespace, entry: StateEntry, holders: dict[str, str]) -> Item:
     name = entry.key.removeprefix(SCHEDULE_PREFIX)
-    schedule = TaskSchedule.decode(name, entry.value)
+    try:
+        schedule = TaskSchedule.decode(name, entry.value)
+    except ConflictError as error:
+        warn(options, str(error))
+        unknown: Item = dict.fromkeys([*_COLUMNS.values(), "interval", "failures"])
+        return unknown | {"name": name, "last_error": "damaged schedule"}
     return {
         "name": name,
         "interval": timedelta(seconds=schedule.interval),
@@ -41,7 +46,7 @@ def _describe(entry: StateEntry, holders: dict[str, str]) -> Item:
 
 def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     holders = {lease.key: lease.value.decode(errors="replace") for lease in storage.state.stream(LEASE_PREFIX)}
-    items = (_describe(entry, holders) for entry in storage.state.stream(SCHEDULE_PREFIX))
+    items = (_describe(options, entry, holders) for entry in storage.state.stream(SCHEDULE_PREFIX))
     return listing(options, "tasks", items, _COLUMNS)
 
 

@@ -112,6 +112,8 @@ class ExpiringRepository(EntryRepository[M]):
         wanted = f"version {expected} of {self._statements.name} {key!r} was expected"
         if not expected:
             wanted = f"no {self._statements.name} {key!r} was expected"
+            if row is None:
+                stored = "its key was taken by an entry that has just been deleted, or that belongs to another tenant"
         # A conflict is retried only if no earlier attempt had the same `compared` value. A caller that expects no entry
         # may hit a new conflict on each attempt, because other writers can create and delete the entry repeatedly. To
         # tell those conflicts apart, use the entry's actual version instead of the expected version.
