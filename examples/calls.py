@@ -128,8 +128,9 @@ def node_states(uow: UnitOfWork) -> None:
     print(uow.node_states.get(node.id).state)
     print(uow.node_states.get_many([node.id, "gw-2"]))
     assert uow.node_states.find("nobody") is None
-    print([state.node_id for state in uow.node_states.mark_lost(older_than=30)])
-    print([state.node_id for state in uow.node_states.stale(older_than=30, existing=True)])
+    while lost := uow.node_states.mark_lost(older_than=30):  # Run this in storage.every(..., grace=30).
+        print([state.node_id for state in lost])
+    print([state.node_id for state in uow.node_states.stale(older_than=30, limit=20, existing=True)])
     print(uow.node_states.count())
     print(uow.node_states.page(limit=50).items)
     print([state.node_id for state in uow.node_states.stream() if state.lost_at])
@@ -155,9 +156,13 @@ def messages(uow: UnitOfWork) -> None:
     uow.messages.ack(deliveries[0].receipt, receiver="gw-2", result=b"done")
     uow.messages.nack(deliveries[1].receipt, receiver="gw-2", delay=10)
     uow.messages.bury(deliveries[2], "unreadable")
-    print({result.receiver: result.state for result in uow.messages.results("reboot-7").items})
-    print(uow.messages.deliveries("gw-2", state="due").items)
-    print([letter.reason for letter in uow.messages.dead("gw-2").items])
+    print(uow.messages.count_results("reboot-7")["done"])
+    print({result.receiver: result.state for result in uow.messages.stream_results("reboot-7")})
+    print(uow.messages.results("reboot-7", limit=20).items)
+    print(uow.messages.deliveries("gw-2", state="due", limit=20).items)
+    print([letter.reason for letter in uow.messages.stream_dead("gw-2")])
+    print(uow.messages.dead("gw-2", limit=20).items)
+    uow.messages.withdraw("reboot-7")
     print(uow.messages.backlog("gw-2").oldest_due)
     uow.messages.redrive("gw-2")
     uow.messages.cancel("gw-2", ["m-7", "m-8"])
@@ -302,7 +307,12 @@ def coordination(storage: MeshStorage) -> None:
         uow.state.put_many({delivery.message.id: delivery.message.content for delivery in deliveries})
 
     storage.consume_batches("gw-3", handle_batch, batch=100, stop=stop)
-    storage.every("lost-nodes", 10, lambda uow: uow.node_states.mark_lost(older_than=90), stop=stop)
+
+    def find_lost_nodes(uow: UnitOfWork) -> None:
+        while lost := uow.node_states.mark_lost(older_than=90):
+            print(len(lost), "nodes are lost")
+
+    storage.every("lost-nodes", 10, find_lost_nodes, grace=90, stop=stop)
     with storage.lease("leader-of-routing", b"gw-2", ttl=10) as lease, storage.begin(lease=lease) as uow:
         uow.routing_table.put("gw-7", {"next_hop": "gw-2"})  # Commits only while the lease is held.
     with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:

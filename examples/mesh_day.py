@@ -18,6 +18,7 @@ from functools import partial
 from network import LinkFailure, Network
 from picture import draw, save
 from report import Facts, arguments, in_short, print_report, step
+from sqlalchemy import func
 
 from mesh_storage import (
     AlreadyExistsError,
@@ -28,6 +29,7 @@ from mesh_storage import (
     Message,
     Mirror,
     Node,
+    NodeState,
     Route,
     UnitOfWork,
     schema,
@@ -257,7 +259,7 @@ def collect_facts(storage: MeshStorage, mesh_id: str, *, undone: bool) -> Facts:
             wrong_key_admitted=uow.meshes.admits(mesh_id, "a guess"),
             nodes=uow.nodes.count(),
             reporting=sum(state is not None for _, state in uow.nodes.with_state()),
-            silent=len(uow.node_states.stale(timedelta(hours=1))),
+            silent=uow.nodes.count(Node.state.has(NodeState.updated_at < func.now() - timedelta(hours=1))),
             routes=uow.routes.count(),
             messages=uow.messages.count(),
             backlog=uow.messages.backlog(),

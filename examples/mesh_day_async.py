@@ -19,8 +19,9 @@ from mesh_day import BATCH, JOIN_KEY, all_pairs, batches
 from network import LinkFailure, Network
 from picture import draw, save
 from report import Facts, arguments, in_short, print_report, step
+from sqlalchemy import func
 
-from mesh_storage import AlreadyExistsError, LogEntry, Mesh, Message, Node, Route, schema
+from mesh_storage import AlreadyExistsError, LogEntry, Mesh, Message, Node, NodeState, Route, schema
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror, AsyncUnitOfWork
 
 
@@ -232,7 +233,7 @@ async def collect_facts(storage: AsyncMeshStorage, mesh_id: str, *, undone: bool
             wrong_key_admitted=await uow.meshes.admits(mesh_id, "a guess"),
             nodes=await uow.nodes.count(),
             reporting=sum([state is not None async for _, state in uow.nodes.with_state()]),
-            silent=len(await uow.node_states.stale(timedelta(hours=1))),
+            silent=await uow.nodes.count(Node.state.has(NodeState.updated_at < func.now() - timedelta(hours=1))),
             routes=await uow.routes.count(),
             messages=await uow.messages.count(),
             backlog=await uow.messages.backlog(),

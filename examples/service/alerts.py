@@ -35,5 +35,5 @@ async def update_alerts(uow: AsyncUnitOfWork, silent_after_s: float) -> None:
     back = select(NodeState.node_id).where(NodeState.lost_at.is_(None))
     ended = update(Alert).where(Alert.ended_at.is_(None), Alert.node_id.in_(back))
     await uow.session.execute(ended.values(ended_at=func.now()))
-    lost = await uow.node_states.mark_lost(silent_after_s)
-    await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)
+    while lost := await uow.node_states.mark_lost(silent_after_s):
+        await uow.repository(Alert).add_many(Alert(node_id=state.node_id) for state in lost)

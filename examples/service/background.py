@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from mesh_storage import MeshStorageError
@@ -69,9 +70,21 @@ def workers(storage: AsyncMeshStorage, config: AsyncMirror) -> list[Coroutine[An
     """Return this process's consumers and periodic tasks, which share their work with all other processes."""
     return [
         *(storage.consume(QUEUE, carry, lease=_HANDOVER, max_attempts=_MOST_ATTEMPTS) for _ in range(_WORKERS)),
-        storage.every("alerts", _POLL_INTERVAL_S, lambda uow: update_alerts(uow, silent_after_s(config))),
+        watch_heartbeats(storage, config),
         storage.every("maintain", _MAINTAIN_EVERY_S, lambda _: storage.maintain(messages_older_than=_RETENTION)),
     ]
+
+
+async def watch_heartbeats(storage: AsyncMeshStorage, config: AsyncMirror) -> None:
+    """Update the alerts periodically. The task restarts if the setting changes, which is also its grace period."""
+    while True:
+        seconds = silent_after_s(config)
+        work = partial(update_alerts, silent_after_s=seconds)
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(storage.every("alerts", _POLL_INTERVAL_S, work, grace=seconds))
+            while silent_after_s(config) == seconds:
+                await config.wait(_POLL_INTERVAL_S)
+            task.cancel()
 
 
 async def stand_for_leader(storage: AsyncMeshStorage, name: str) -> None:

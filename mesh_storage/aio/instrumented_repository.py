@@ -10,7 +10,7 @@ from typing import Any
 
 from mesh_storage.postgres.observer_protocols import OperationObserver, UnitOfWorkObserver
 
-STREAMS = frozenset({"stream", "with_state"})
+STREAMS = frozenset({"stream", "stream_dead", "stream_results", "with_state"})
 """The repository methods that return generators."""
 
 

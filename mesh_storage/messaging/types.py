@@ -107,7 +107,13 @@ def check_receiver(field: str, receiver: object) -> str:
 
 def distinct_names(field: str, receivers: Iterable[str]) -> list[str]:
     """Validate receiver names and return them sorted, without duplicates."""
-    return sorted({check_receiver(field, receiver) for receiver in validation.many(field, receivers)})
+    names = validation.many(field, receivers)
+    for name in names:
+        if not isinstance(name, str):
+            raise InvalidInputError(
+                f"each item of {field} must be a str, such as a node's id, not {type(name).__name__}", field=field
+            )
+    return sorted({check_receiver(field, name) for name in names})
 
 
 def check_receivers(field: str, receivers: str | Iterable[str]) -> list[str]:

@@ -166,7 +166,9 @@ def many(field: str, values: Iterable[T]) -> list[T]:
     """Validate an iterable and return it as a list."""
     if type(values) is not list:  # Lists are the common case and skip these checks.
         if not isinstance(values, Iterable) or isinstance(values, (str, bytes)):
-            raise InvalidInputError(f"{field} must be an iterable, not {type(values).__name__}", field=field)
+            raise InvalidInputError(
+                f"{field} must be an iterable, not {type(values).__name__}; put a single item in a list", field=field
+            )
         if isgenerator(values) and values.gi_frame is None:
             raise InvalidInputError(
                 f"{field} is a generator that is already exhausted, perhaps by an earlier attempt of `run`: pass a "

@@ -251,4 +251,15 @@ def test_backlog_counts_only_direct_successor_of_expired_delivery_as_due(storage
     assert (backlog(storage).due, backlog(storage).oldest_due) == (0, None)
     assert storage.run(lambda uow: uow.messages.cancel("b", ["m-2"])) == 1
     assert (backlog(storage).due, backlog(storage).oldest_due.total_seconds() < 600) == (1, True)
-    assert storage.run(lambda uow: (uow.messages.cancel("b", held=True), uow.messages.purge(2**40))) == (2, 3)
+    assert storage.run(lambda uow: (uow.messages.cancel("b", held=True), uow.messages.purge(2**40))) == (1, 3)
+
+
+@pytest.mark.parametrize("is_cleaned_up", [False, True])
+def test_cancel_keeps_an_expired_result_whenever_cleanup_runs(storage, raw, is_cleaned_up):
+    send(storage, 1, 2, 3, key="k")
+    expire(raw, 1, 3)
+    if is_cleaned_up:
+        storage.maintain()
+    assert storage.messages.cancel("b", held=True) == 1
+    assert results(storage, 1) == results(storage, 3) == [("b", "expired", None)]
+    assert not raw.execute("SELECT 1 FROM mesh_deliveries UNION ALL SELECT 1 FROM mesh_delivery_lanes").fetchall()

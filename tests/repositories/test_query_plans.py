@@ -223,6 +223,8 @@ BY_INDEX: dict[str, Work] = {
     "messages.deliveries of the newest of one": lambda uow: uow.messages.deliveries(
         "node-23", newest_first=True, limit=10
     ),
+    "messages.count_results": lambda uow: uow.messages.count_results("msg-17001"),
+    "messages.withdraw": lambda uow: uow.messages.withdraw("msg-17001"),
     "messages.cancel": lambda uow: uow.messages.cancel("node-20"),
     "messages.cancel of some": lambda uow: uow.messages.cancel("node-23", [f"msg-{n}" for n in range(17_000, 17_100)]),
     "messages.page of the newest": lambda uow: uow.messages.page(newest_first=True),
@@ -417,7 +419,7 @@ def test_claim_uses_indexes_to_remove_undeliverable_deliveries(
         with psycopg.connect(url) as connection:
             plan = plan_of(connection, mode, sql, parameters)
         scanned = {step["Relation Name"] for step in steps(plan) if step["Node Type"] == "Seq Scan"}
-        assert scanned <= {"pg_index"}, f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
+        assert scanned <= {"pg_index", "pg_attrdef"}, f"{sql.decode()}\n{json.dumps(plan, indent=1)}"
 
 
 def test_ack_of_many_keys_avoids_unindexed_nested_loop(url: str, executed: Executed) -> None:
@@ -621,7 +623,7 @@ def test_maintenance_finds_expired_rows_by_index(url: str, executed: Executed, m
             plan = plan_of(connection, mode, sql, parameters)
         whole = [step["Relation Name"] for step in steps(plan) if step["Node Type"] == "Seq Scan"]
         # The table `mesh_consensus_state` has only one row per Raft group.
-        few = {"mesh_changes_epoch", "pg_index", "mesh_consensus_state"}
+        few = {"mesh_changes_epoch", "pg_index", "pg_attrdef", "mesh_consensus_state"}
         assert set(whole) <= few, json.dumps(plan, indent=1)
 
 

@@ -16,6 +16,7 @@ from mesh_storage.aio.direct.call import AsyncCall, MethodCall, Target
 from mesh_storage.aio.direct.claim import claim_once
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.long_poll import long_poll
+from mesh_storage.aio.instrumented_repository import STREAMS
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.types import LEASE, check_wait
@@ -25,6 +26,7 @@ from mesh_storage.tables.call_modes import CallMode
 from mesh_storage.util.durations import Duration
 
 _DEFAULT_BATCH_SIZE = 1000
+_PAGE_METHODS = {"stream": "page", "stream_dead": "dead", "stream_results": "results"}
 
 
 class AsyncRepositoryProxy:
@@ -63,11 +65,13 @@ class AsyncRepositoryProxy:
             return long_poll(self._storage, self._executor, self._target, args, seconds)
         return claim_once(self._storage, self._executor, self._target, args, is_long_poll=False)
 
-    async def _stream(self, args: tuple[Any, ...], kwargs: dict[str, Any], size: int) -> AsyncGenerator[Any, None]:
-        """Yield the items of `stream` by reading one page per call, so that no connection is held between pages."""
+    async def _stream(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], size: int
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the items of a stream by reading one page per call, so that no connection is held between pages."""
         after = None
         while True:
-            page = await self._call("page", args, {**kwargs, "after": after, "limit": size})
+            page = await self._call(method, args, {**kwargs, "after": after, "limit": size})
             for item in page.items:
                 yield item
             if (after := page.next) is None:
@@ -125,7 +129,9 @@ def _forward(name: str, member: Any) -> Any:
         kwargs = _repeatable_values(kwargs)
         # The repository's method validates its arguments immediately. Its generator is never started.
         proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
-        return getattr(proxy, f"_{name}")(args, kwargs, batch_size)
+        if name in _PAGE_METHODS:
+            return proxy._stream(_PAGE_METHODS[name], args, kwargs, batch_size)  # noqa: SLF001 - a proxy's method
+        return proxy._with_state(args, kwargs, batch_size)  # noqa: SLF001 - a proxy's method
 
     async def claim(
         proxy: Any,
@@ -142,7 +148,7 @@ def _forward(name: str, member: Any) -> Any:
     def group(proxy: Any, /, name: str) -> Any:
         return proxy._group(name)  # noqa: SLF001 - a proxy's method
 
-    special: dict[str, Callable[..., Any]] = {"stream": iterate, "with_state": iterate, "claim": claim, "group": group}
+    special: dict[str, Callable[..., Any]] = {**dict.fromkeys(STREAMS, iterate), "claim": claim, "group": group}
     return wraps(member)(special.get(name, call))
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import chain, filterfalse, groupby, starmap
@@ -221,31 +222,42 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
     @reads
     async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
-        """Return up to `limit` (at most 10,000) dead deliveries, ordered by receiver and then by send order."""
-        forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
-        return await self._in_order(forms, receiver, 0, claim_sql.read_delivery).page(after, limit)
+        """Return one page of up to `limit` (at most 10,000) dead deliveries, ordered by receiver and send order."""
+        return await self._paginate_dead(receiver).page(after, limit)
+
+    @reads
+    def stream_dead(self, receiver: str | None = None, *, batch_size: int = 1000) -> AsyncGenerator[Delivery, None]:
+        """Yield all deliveries that `dead` lists, with at most `batch_size` in memory."""
+        return self._paginate_dead(receiver).stream(batch_size)
 
     @reads
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
-        """Return the outcome of a message for up to `limit` (at most 10,000) receivers, ordered by receiver name.
+        """Return one page of a message's outcomes, for up to `limit` (at most 10,000) receivers in name order.
 
-        Cancelled deliveries and deliveries that were acknowledged without a result are not listed. The page is empty if
-        the message was deleted.
+        To cover all receivers, use `stream_results` or `count_results`. Cancelled deliveries and deliveries that were
+        acknowledged without a result are not listed. The page is empty if the message was deleted.
         """
+        return await self._paginate_results(message_id).page(after, limit)
+
+    @reads
+    def stream_results(self, message_id: str, *, batch_size: int = 1000) -> AsyncGenerator[Result, None]:
+        """Yield all outcomes that `results` lists, with at most `batch_size` in memory."""
+        return self._paginate_results(message_id).stream(batch_size)
+
+    @reads
+    async def count_results(self, message_id: str) -> Counter[str]:
+        """Count the receivers that `results` lists by their `Result.state`, on the server."""
         message_id = self._statements.check_key.one(message_id)
         stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
-
-        async def fetch(position: Position | None, number: int) -> list[Row]:
-            if stored is None:
-                return []
-            parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
-            # Query the unsettled deliveries before the settled deliveries. In the opposite order, both queries would
-            # miss a delivery that is settled between them.
-            rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
-            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
-            return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
-
-        return await AsyncPaginator(fetch, lambda rows: starmap(Result, rows)).page(after, limit)
+        if stored is None:
+            return Counter()
+        parameters = {"message_id": message_id, "stored_at": stored[0]}
+        statement = outcomes.COUNT
+        if not await self._is_single_server():
+            ((receivers, states),) = await self._transaction.fetch_all(outcomes.OPEN_STATES, parameters)
+            parameters.update(receiver=receivers or [], state=states or [])
+            statement = outcomes.COUNT_GIVEN
+        return Counter({row[0]: row[1] for row in await self._transaction.fetch_all(statement, parameters)})
 
     @autocommits
     async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
@@ -525,8 +537,17 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         # Use a transaction, so that existing outcome rows stay locked until they are replaced.
         self._transaction.require_transaction()
         writable = await self._transaction.fetch_all(outcomes.WRITABLE, settle_sql.claim_arrays(claims))
-        removed = await self._discard(discard_sql.DISCARD_EXPIRED, writable)
-        return await self._transaction.execute(outcomes.KEEP, outcomes.of_removed(removed)) if removed else 0
+        claims = [row[:3] for row in writable]
+        tenant_columns: list[str] = (writable and writable[0][3]) or []
+        sources = await self._for_claims(outcomes.DELIVERIES_AS_JSON, claims) if tenant_columns else []
+        removed = await self._discard(discard_sql.DISCARD_EXPIRED, claims)
+        if not removed:
+            return 0
+        parameters = outcomes.of_removed(removed)
+        if tenant_columns:
+            as_json = {row[:2]: row[2] for row in sources}
+            parameters["delivery"] = [as_json[row[:2]] for row in removed]
+        return await self._transaction.execute(outcomes.build_keep(*tenant_columns), parameters)
 
     async def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
@@ -616,6 +637,26 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                     "messages"
                 )
             )
+
+    def _paginate_results(self, message_id: str) -> AsyncPaginator[Result]:
+        message_id = self._statements.check_key.one(message_id)
+
+        async def fetch(position: Position | None, number: int) -> list[Row]:
+            stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
+            if stored is None:
+                return []
+            parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
+            # Query the unsettled deliveries before the settled deliveries. In the opposite order, both queries would
+            # miss a delivery that is settled between them.
+            rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
+            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
+            return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
+
+        return AsyncPaginator(fetch, lambda rows: starmap(Result, rows))
+
+    def _paginate_dead(self, receiver: str | None) -> AsyncPaginator[Delivery]:
+        forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
+        return self._in_order(forms, receiver, 0, claim_sql.read_delivery)
 
     def _in_order(
         self, forms: backlog_sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]

@@ -106,12 +106,6 @@ def iterate_pages(page: Callable[..., Page[T]], *arguments: Any, **options: Any)
             return
 
 
-def iterate_items(page: Callable[..., Page[T]], *arguments: Any) -> Iterator[T]:
-    """Yield the items of all pages of a listing."""
-    for current in iterate_pages(page, *arguments, limit=100):
-        yield from current.items
-
-
 def warn(options: argparse.Namespace, *warnings: str) -> None:
     """Print warnings to stderr, unless the output is JSON."""
     for warning in () if options.json else warnings:

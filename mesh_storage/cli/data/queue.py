@@ -10,7 +10,7 @@ from dataclasses import asdict
 from itertools import islice
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, Node, NotFoundError
-from mesh_storage.cli.data.display import Columns, Item, cell, counted, item_table, iterate_items, listing, table, warn
+from mesh_storage.cli.data.display import Columns, Item, cell, counted, item_table, listing, table, warn
 from mesh_storage.cli.data.editing import confirm, mesh_named, node_named
 from mesh_storage.cli.output import Answer, Exit
 from mesh_storage.models.base import new_id
@@ -86,7 +86,7 @@ def _dead(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     items = (
         {"message_id": letter.message.id, "from_node": letter.message.from_node}
         | {name: getattr(letter, name) for name in ("receiver", "key", "attempts", "dead_at", "reason")}
-        for letter in iterate_items(storage.messages.dead, options.receiver)
+        for letter in storage.messages.stream_dead(options.receiver)
     )
     answer = listing(options, "dead letters", add_node_names(storage, items), _DEAD_COLUMNS)
     _point_out_ids(options, storage, "dead")
@@ -108,7 +108,7 @@ def _get_message(storage: MeshStorage, message_id: str) -> Message:
 
 
 def _list_results(storage: MeshStorage, message_id: str) -> Iterator[Item]:
-    results = iterate_items(storage.messages.results, message_id)
+    results = storage.messages.stream_results(message_id)
     return add_node_names(storage, (_with_text(asdict(result)) for result in results))
 
 
@@ -153,14 +153,17 @@ def _redrive_message(options: argparse.Namespace, storage: MeshStorage) -> Answe
 
 
 def _cancel(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    receivers = _list_receivers(options, storage)
+    message_id = _get_message(storage, options.message).id
+    receivers = None if options.receiver is None else _list_receivers(options, storage)
     with storage.begin() as uow:
-        count = sum(uow.messages.cancel(receiver, [options.message], held=options.held) for receiver in receivers)
-    leased = {
-        result.receiver
-        for result in iterate_items(storage.messages.results, options.message)
-        if result.state == "leased"
-    }
+        count = 0
+        if receivers is None:
+            count = uow.messages.withdraw(message_id)
+            # Unlike `withdraw`, this command also removes dead letters.
+            remaining = uow.messages.stream_results(message_id)
+            receivers = [result.receiver for result in remaining if result.state != "done"]
+        count += sum(uow.messages.cancel(receiver, [message_id], held=options.held) for receiver in receivers)
+    leased = {result.receiver for result in storage.messages.stream_results(message_id) if result.state == "leased"}
     if leased := leased.intersection(receivers):
         warn(
             options,
@@ -207,7 +210,7 @@ def _redrive(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         options.usage_error("one of the arguments RECEIVER --all --message is required")
     with storage.begin() as uow:
         receivers = (
-            {letter.receiver for letter in iterate_items(uow.messages.dead)} if options.all else {str(options.receiver)}
+            {letter.receiver for letter in uow.messages.stream_dead()} if options.all else {str(options.receiver)}
         )
         count = sum(uow.messages.redrive(receiver) for receiver in sorted(receivers))
     _point_out_ids(options, storage, "dead")

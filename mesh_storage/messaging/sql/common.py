@@ -14,6 +14,8 @@ _TYPES = {"token": "bigint", "next_token": "bigint", "floor": "timestamptz", "st
 _ELEMENTS = {
     **dict.fromkeys(("id", "message_id", "receiver", "receivers", "from_node", "to_node", "key"), "text"),
     **dict.fromkeys(("token", "seq", "attempts", "timestamp", "position", "count"), "bigint"),
+    "state": "text",
+    "delivery": "text",
     "content": "bytea",
     "share": "float",
     "delay": "interval",

@@ -78,14 +78,14 @@ DELETE = _build_delete(
 ordering groups."""
 
 
+_IS_UNLEASED = f"(state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP})"
+_CANCELLED_HEADS = "heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')"
+
+
 def _cancel(condition: str, *, held: bool) -> Statement:
     # A locked delivery is being claimed or settled by another transaction, so it is treated as leased.
-    free = (
-        f"AND (state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP}) AND {HAS_EXPIRED} IS NOT TRUE "
-        "FOR UPDATE SKIP LOCKED"
-    )
-    if held:
-        free = LOCK_IN_ORDER
+    free = LOCK_IN_ORDER if held else f"AND {_IS_UNLEASED} FOR UPDATE SKIP LOCKED"
+    expired = f"SELECT FROM mesh_deliveries WHERE receiver = :receiver AND {condition} AND {not_by_index(HAS_EXPIRED)}"
     return statement(
         f"""
         WITH lanes AS MATERIALIZED (
@@ -96,15 +96,15 @@ def _cancel(condition: str, *, held: bool) -> Statement:
         ),
         free AS MATERIALIZED (
             SELECT message_id FROM mesh_deliveries
-            WHERE {LANES_ARE_LOCKED} AND receiver = :receiver AND {condition} {free}
+            WHERE {LANES_ARE_LOCKED} AND receiver = :receiver AND {condition} AND {HAS_EXPIRED} IS NOT TRUE {free}
         ),
         cancelled AS (
             DELETE FROM mesh_deliveries
             WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM free))
             RETURNING receiver, key, seq, state
         ),
-        heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
-        SELECT (SELECT count(*) FROM cancelled), {_HEADS}
+        {_CANCELLED_HEADS}
+        SELECT (SELECT count(*) FROM cancelled), {f"EXISTS ({expired})" if held else "false"}, {_HEADS}
         """
     )
 
@@ -116,12 +116,44 @@ CANCEL = {
     for some in (False, True)
     for held in (False, True)
 }
-"""Deletes a receiver's unacknowledged deliveries.
+"""Deletes a receiver's open deliveries.
 
 The dictionary key is a pair of flags. The first flag restricts the deletion to given messages, and the second flag also
-deletes leased deliveries. Each statement returns the number of deleted deliveries, and lists the deleted deliveries
-that were first in their ordering groups.
+deletes leased deliveries. Each statement returns the number of deleted deliveries, whether expired deliveries remain
+to be removed, and the deleted deliveries that were first in their ordering groups.
 """
+_IS_WITHDRAWN = f"""message_id = :message_id AND {not_by_index(f"state <> 'dead' AND {_IS_UNLEASED}")}"""
+WITHDRAW = statement(
+    f"""
+    WITH lanes AS MATERIALIZED (
+        SELECT FROM (
+            SELECT receiver, key FROM mesh_deliveries WHERE message_id = :message_id AND key IS NOT NULL
+            ORDER BY receiver COLLATE "C"
+        ) AS d CROSS JOIN LATERAL (
+            SELECT FROM mesh_delivery_lanes WHERE receiver = d.receiver AND key = d.key FOR UPDATE
+        ) AS locked
+    ),
+    free AS MATERIALIZED (
+        SELECT receiver FROM mesh_deliveries
+        WHERE {LANES_ARE_LOCKED} AND {_IS_WITHDRAWN} AND {HAS_EXPIRED} IS NOT TRUE FOR UPDATE SKIP LOCKED
+    ),
+    cancelled AS (
+        DELETE FROM mesh_deliveries
+        WHERE message_id = :message_id AND {not_by_index("receiver IN (SELECT unnest(ARRAY(TABLE free)))")}
+        RETURNING receiver, key, seq, state
+    ),
+    {_CANCELLED_HEADS}
+    SELECT (SELECT count(*) FROM cancelled), false, {_HEADS}
+    """
+)
+"""Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `CANCEL`.
+
+The planner expects few elements in an array, so it always looks up the receivers in a hash table. A join could take
+quadratic time, because the statistics do not know a new message.
+"""
+WITHDRAWN_RECEIVERS = statement(f"SELECT receiver FROM mesh_deliveries WHERE {_IS_WITHDRAWN}")
+WITHDRAW_FROM_ONE = _cancel(f"""message_id = :message_id AND {not_by_index("state <> 'dead'")}""", held=False)
+"""The variant of `WITHDRAW` for a distributed database, where a statement cannot lock rows in several shards."""
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
 # The UPDATE changes no values, and only locks the dead-lettered or expired deliveries. It skips any delivery that
 # another transaction has redriven since this statement started.

@@ -7,13 +7,16 @@ queue.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import lru_cache
 from typing import Literal
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import not_by_index, statement
+from mesh_storage.messaging.sql.settle import is_of_lease, lease_rows, unnest_rows
 from mesh_storage.messaging.types import Delivery, State
+from mesh_storage.models.delivery_tables import OUTCOMES
 from mesh_storage.pickle_compat import pickled_in
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 
@@ -35,26 +38,63 @@ class Result:
 
 
 _GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id, token)"
-# An outcome row may already exist if an earlier message had the same id and was deleted without using this library.
-# That outdated row is overwritten.
-KEEP = statement(
-    f"""
-    INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
-    SELECT given.receiver, given.message_id, given.token, :state, :result, coalesce(given.at, {CLOCK_TIMESTAMP})
-    FROM unnest(:receiver, :message_id, :token, :at) AS given (receiver, message_id, token, at)
-    ON CONFLICT (message_id, receiver) DO UPDATE SET
-        token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
-    """,
-)
+
+
+@lru_cache(maxsize=16)
+def build_keep(*tenant_columns: str) -> Statement:
+    """Return the statement that stores outcomes. It copies the quoted `tenant_columns` from `:delivery`, which is JSON.
+
+    It overwrites the outcome of an earlier message that had the same id, and was deleted without using this library.
+    """
+    copied = [name.replace(":", r"\:") for name in tenant_columns]
+    columns = ["token", "state", "result", "settled_at", *copied]
+    delivery = "jsonb_populate_record(CAST(NULL AS mesh_outcomes), CAST(given.delivery AS jsonb))"
+    return statement(
+        f"""
+        INSERT INTO mesh_outcomes (receiver, message_id, {", ".join(columns)})
+        SELECT given.receiver, given.message_id, given.token, :state, :result, coalesce(given.at, {CLOCK_TIMESTAMP})
+            {"".join(f", ({delivery}).{name}" for name in copied)}
+        FROM {unnest_rows("given", "receiver", "message_id", "token", "at", *(["delivery"] if copied else []))}
+        ON CONFLICT (message_id, receiver) DO UPDATE SET {", ".join(f"{name} = excluded.{name}" for name in columns)}
+        """,
+    )
+
+
+KEEP = build_keep()
+# The session that removes an expired delivery may act for no tenant or for another one, so the default of a tenant
+# column would be wrong. Other columns keep their defaults, because a copied serial number or time would be wrong too.
+_TENANT_COLUMNS = f"""
+    SELECT array_agg(quote_ident(o.attname) ORDER BY o.attnum) FROM pg_attribute AS o
+    JOIN pg_attribute AS d ON d.attrelid = 'mesh_deliveries'::regclass AND d.attname = o.attname
+    WHERE o.attrelid = 'mesh_outcomes'::regclass AND o.attnum > {len(OUTCOMES.columns)} AND NOT o.attisdropped
+    AND o.attgenerated = '' AND (
+        EXISTS (
+            SELECT FROM pg_depend WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass
+            AND (refobjid, refobjsubid) IN ((o.attrelid, o.attnum), (d.attrelid, d.attnum)) OFFSET 0
+        ) OR EXISTS (
+            SELECT FROM pg_attrdef WHERE adrelid = o.attrelid AND adnum = o.attnum
+            AND strpos(pg_get_expr(adbin, adrelid), 'current_setting') > 0 OFFSET 0
+        )
+    )
+"""
+DELIVERIES_AS_JSON = {
+    several: statement(
+        f"""
+        SELECT d.receiver, d.message_id, CAST(to_jsonb(d) AS text)
+        FROM mesh_deliveries AS d, {lease_rows(several=several)} WHERE {is_of_lease(several=several)}
+        """
+    )
+    for several in (False, True)
+}
 _OF_GIVEN = "SELECT FROM mesh_outcomes WHERE message_id = given.message_id AND receiver = given.receiver"
 WRITABLE = statement(
     f"""
-    SELECT given.* FROM {_GIVEN}
+    SELECT given.*, ({_TENANT_COLUMNS}) FROM {_GIVEN}
     WHERE NOT EXISTS ({_OF_GIVEN} OFFSET 0) OR EXISTS ({_OF_GIVEN} FOR UPDATE SKIP LOCKED)
     """,
 )
 """Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
-without waiting for a lock."""
+without waiting for a lock, each with the names of the application's tenant columns, or NULL."""
 ANSWERED = statement(
     f"""
     SELECT given.receiver, given.message_id, o.result = :result FROM {_GIVEN} CROSS JOIN LATERAL (
@@ -69,22 +109,46 @@ result equals `:result`."""
 _AFTER_RECEIVER = (
     'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
 )
+_OPEN_STATE = f"""CASE
+    WHEN {HAS_EXPIRED} THEN 'expired' WHEN state IN ('dead', 'waiting') THEN state
+    WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
+END"""
+_IS_CURRENT = "(settled_at < :stored_at) IS NOT TRUE"
 OPEN = statement(
     f"""
-    SELECT receiver, CASE
-            WHEN {HAS_EXPIRED} THEN 'expired' WHEN state IN ('dead', 'waiting') THEN state
-            WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
-        END, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
+    SELECT receiver, {_OPEN_STATE}, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
     FROM mesh_deliveries AS d WHERE {_AFTER_RECEIVER}
     """,
 )
 SETTLED = statement(
     f"""
     SELECT receiver, state, result, NULL, settled_at FROM mesh_outcomes
-    WHERE (settled_at < :stored_at) IS NOT TRUE AND {_AFTER_RECEIVER}
+    WHERE {_IS_CURRENT} AND {_AFTER_RECEIVER}
     """,
 )
 """Lists the stored outcomes of a message, excluding the outcomes of an earlier message with the same id."""
+_OPEN_STATES = f"SELECT receiver, {_OPEN_STATE} AS state FROM mesh_deliveries WHERE message_id = :message_id"
+
+
+def _count(open_states: str) -> Statement:
+    return statement(
+        f"""
+        SELECT state, count(*) FROM (
+            SELECT coalesce(min(settled), min(state)) AS state FROM (
+                SELECT receiver, state, NULL AS settled FROM {open_states}
+                UNION ALL SELECT receiver, NULL, state FROM mesh_outcomes
+                WHERE message_id = :message_id AND {_IS_CURRENT}
+            ) AS either GROUP BY receiver
+        ) AS receivers GROUP BY state ORDER BY state
+        """
+    )
+
+
+COUNT = _count(f"({_OPEN_STATES}) AS unsettled")
+"""Counts a message's receivers by state, in one snapshot."""
+OPEN_STATES = statement(f"SELECT array_agg(receiver), array_agg(state) FROM ({_OPEN_STATES} OFFSET 0) AS unsettled")
+COUNT_GIVEN = _count(unnest_rows("unsettled", "receiver", "state"))
+"""The variant of `COUNT` for a distributed database, which takes the result of `OPEN_STATES`."""
 _EXPIRED = f"""
     SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
 """

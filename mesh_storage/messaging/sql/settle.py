@@ -34,14 +34,14 @@ _DELAY = f"""
 _EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {CLOCK_TIMESTAMP} + :lease"
 
 
-def _rows(alias: str, *names: str) -> str:
+def unnest_rows(alias: str, *names: str) -> str:
     """Return an `unnest` expression that builds rows from one array parameter per column."""
     return f"unnest({', '.join(f':{name}' for name in names)}) AS {alias} ({', '.join(names)})"
 
 
 def lease_rows(*more: str, several: bool = False) -> str:
     """Return the FROM item `lease`, which builds one row per claim from array parameters."""
-    return _rows("lease", *(["receiver"] if several else []), "message_id", "token", *more)
+    return unnest_rows("lease", *(["receiver"] if several else []), "message_id", "token", *more)
 
 
 def is_of_lease(*, several: bool = False) -> str:
@@ -204,7 +204,8 @@ def _advance(*, several: bool) -> Statement:
     return statement(
         f"""
         WITH following AS MATERIALIZED (
-            SELECT lane.*, head.message_id, {CLOCK_TIMESTAMP} AS moment FROM {_rows("lane", *names)} LEFT JOIN LATERAL (
+            SELECT lane.*, head.message_id, {CLOCK_TIMESTAMP} AS moment
+            FROM {unnest_rows("lane", *names)} LEFT JOIN LATERAL (
                 SELECT d.message_id FROM mesh_deliveries AS d
                 WHERE d.receiver = {lane} AND d.key = lane.key AND d.seq > lane.seq ORDER BY d.seq LIMIT 1
             ) AS head ON true WHERE {expecting_one("lane.seq", 0)}

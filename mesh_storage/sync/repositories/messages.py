@@ -308,9 +308,10 @@ class MessageRepository(DeliveryQueue):
         Args:
             receiver: The receiver whose deliveries to cancel.
             ids: Cancel only the deliveries of these messages.
-            held: Also cancel claimed and expired deliveries. An `ack` of a cancelled delivery raises `ConflictError`.
-                By default, claimed deliveries are kept and become due again unless they are acknowledged. Such
-                deliveries stay in the queue indefinitely if no worker consumes from this receiver anymore.
+            held: Also cancel claimed deliveries, whose `ack` then raises `ConflictError`, and remove expired ones,
+                which keep their `expired` result and are not counted. By default, claimed deliveries are kept and
+                become due again unless they are acknowledged. Such deliveries stay in the queue indefinitely if no
+                worker consumes from this receiver anymore.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
         checked = None
@@ -318,11 +319,24 @@ class MessageRepository(DeliveryQueue):
             parameters["id"] = checked = self._statements.check_key.column(validation.many("ids", ids))
         acknowledged = self._ack_current_deliveries(checked, receiver) if validation.flag("held", held) else 0
         by_id = ids is not None
-        row = self._transaction.fetch_one(delete_sql.CANCEL[by_id, held], parameters)
-        assert row is not None, "the statement always returns one row"
-        cancelled, *heads = row
-        self._follow(heads)
-        return int(cancelled) + acknowledged
+        return self._cancel_by(delete_sql.CANCEL[by_id, held], parameters) + acknowledged
+
+    def withdraw(self, message_id: str) -> int:
+        """Cancel a message's due, delayed and waiting deliveries for all receivers, and return how many were cancelled.
+
+        The message, its results and its dead letters are kept. So are leased deliveries, which become due again unless
+        they are acknowledged. To cancel those too, repeat the call until `count_results` reports none.
+        """
+        parameters = {"message_id": self._statements.check_key.one(message_id)}
+        # The deliveries of another tenant's message are visible if only the messages have a policy.
+        if self._transaction.fetch_one(store_sql.CREATED_AT, {"id": message_id}) is None:
+            return 0
+        if self._is_single_server():
+            return self._cancel_by(delete_sql.WITHDRAW, parameters)
+        cancelled = 0
+        for (receiver,) in sorted(self._transaction.fetch_all(delete_sql.WITHDRAWN_RECEIVERS, parameters)):
+            cancelled += self._cancel_by(delete_sql.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver})
+        return cancelled
 
     def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
         """Delete the messages that have these ids or match these criteria, and return how many were deleted.
@@ -532,6 +546,13 @@ class MessageRepository(DeliveryQueue):
         deleted, *heads = row
         self._follow(heads)
         return int(deleted)
+
+    def _cancel_by(self, statement: Statement, parameters: Parameters) -> int:
+        ((cancelled, has_expired, *heads),) = self._transaction.fetch_all(statement, parameters)
+        self._follow(heads)
+        while has_expired:
+            has_expired = self._sweep([parameters["receiver"]], met=[])
+        return int(cancelled)
 
     def _follow(self, heads: list[Any]) -> None:
         """Unblock the next delivery in each ordering group whose first delivery was removed."""

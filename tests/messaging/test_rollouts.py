@@ -1,0 +1,79 @@
+"""Following and withdrawing a command that has more than one page of receivers."""
+
+from collections import Counter
+
+import pytest
+
+from mesh_storage import InvalidInputError, Message, Node
+from tests.support import both_apis
+from tests.support.helpers import refused
+
+storage = both_apis.storage
+
+FLEET = [f"{'gG'[number % 2]}w-{number}" for number in range(260)]
+KEPT = Counter(done=110, dead=105, leased=5, expired=10)
+
+
+def command(name, to_node="fleet"):
+    return Message(id=name, from_node="api", to_node=to_node, content=b"")
+
+
+@pytest.fixture
+def messages(storage, raw):
+    """Return a repository in which the command `up` has receivers in every state."""
+    messages = storage.messages
+    messages.send(command("earlier", FLEET[-1]), key="k")
+    if raw.execute("SELECT to_regclass('pg_dist_shard')").fetchone()[0]:
+        for name in FLEET:
+            messages.send(command("up", name), key="k")
+    else:
+        messages.send(command("up"), receivers=FLEET, key="k")
+    messages.ack(messages.claim(FLEET[:110], limit=200), result=b"ok")
+    messages.bury(messages.claim(FLEET[110:215], limit=200), "failed")
+    messages.claim(FLEET[215:220], limit=200, lease=3600)
+    messages.nack(messages.claim(FLEET[230:233], limit=200), delay=3600)
+    messages.claim(FLEET[233])
+    raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE receiver = %s", [FLEET[233]])
+    raw.execute("UPDATE mesh_deliveries SET expires_at = now() WHERE receiver = ANY(%s)", [FLEET[220:230]])
+    assert not messages.claim(FLEET[220:225])  # This removes half of the expired deliveries.
+    return messages
+
+
+def test_counts_and_streams_cover_every_receiver(storage, messages):
+    with storage.begin(read_only=True) as uow:
+        for repository in (messages, uow.messages):
+            outcomes = [*repository.stream_results("up", batch_size=65)]
+            assert [outcome.receiver for outcome in outcomes] == sorted(FLEET)
+            assert repository.count_results("up") == KEPT + Counter(delayed=3, due=26, waiting=1)
+            assert repository.count_results("up") == Counter(outcome.state for outcome in outcomes)
+            assert sorted(letter.receiver for letter in repository.stream_dead(batch_size=50)) == sorted(FLEET[110:215])
+            assert [letter.reason for letter in repository.stream_dead(FLEET[110])] == ["failed"]
+
+
+def test_withdraw_keeps_outcomes_and_leases_and_unblocks_ordering_keys(messages):
+    for name in (FLEET[110], FLEET[215], FLEET[240], FLEET[-1]):
+        messages.send(command(f"after {name}", name), key="k")
+    assert messages.withdraw("up") == 30
+    assert messages.withdraw("up") == 0
+    assert messages.count_results("up") == KEPT
+    assert {delivery.message.id for delivery in messages.claim(FLEET, limit=9)} == {"earlier", f"after {FLEET[240]}"}
+
+
+def test_withdraw_skips_a_delivery_that_is_being_claimed(storage):
+    storage.messages.send(command("up", "gw"))
+    with storage.begin() as uow:
+        assert uow.messages.claim("gw")
+        assert storage.messages.withdraw("up") == 0
+
+
+def test_unknown_message_has_no_results(storage):
+    assert storage.messages.count_results("up")["done"] == storage.messages.withdraw("up") == 0
+    assert not [*storage.messages.stream_results("up")]
+    with refused("batch_size"):
+        storage.messages.stream_results("up", batch_size=0)
+
+
+@pytest.mark.parametrize(("receivers", "remedy"), [("gw", "in a list"), ([Node(name="gw")], "each item.*node's id")])
+def test_error_for_wrong_receivers_names_the_remedy(storage, receivers, remedy):
+    with pytest.raises(InvalidInputError, match=remedy):
+        storage.messages.send(command("up"), receivers=receivers)
