@@ -73,6 +73,8 @@ class Gauge(NamedTuple):
     """A query that returns `(label, value)` rows. The label may be NULL."""
     attribute: str = ""
     """The name of the attribute that holds the label, or an empty string if the gauge has no labels."""
+    table: str = ""
+    """The table whose rows the query reads. The gauge is omitted unless the role can see all of them."""
 
 
 GAUGES = (
@@ -93,6 +95,7 @@ GAUGES = (
         "s",
         "Time since the oldest due delivery became due; 0 if no delivery is due.",
         f"SELECT NULL, greatest(0, extract(epoch FROM clock_timestamp() - min(due))) FROM ({_FIRST_DUE}) AS first",  # noqa: S608
+        table="mesh_deliveries",
     ),
     Gauge(
         "mesh_storage.table.dead_rows",
@@ -115,6 +118,7 @@ GAUGES = (
         "Time for which a periodic task has been due without a successful run; 0 if it is not due.",
         _OVERDUE,
         "mesh_storage.task",
+        table="mesh_state",
     ),
     Gauge(
         "mesh_storage.transaction.oldest_age",
@@ -140,13 +144,15 @@ GAUGES = (
     ),
 )
 """All server gauges. To add a gauge, add an entry here; the entries are combined into one query."""
+_READ_TABLES = [gauge.table for gauge in GAUGES if gauge.table]
 
 # The gauges with these prefixes do not work in a distributed database. There, Citus stores the rows in separate shard
 # tables instead of the original tables, even on the coordinator.
 _TABLE_GAUGE_PREFIXES = ("mesh_storage.changes.", "mesh_storage.delivery.", "mesh_storage.table.")
 
 
-def _query(without: tuple[str, ...] = ()) -> bytes:
+def build_query(without: tuple[str, ...] = ()) -> bytes:
+    """Return the query for the gauges. Each row contains the gauge's index in `GAUGES`, a label and a value."""
     return " UNION ALL ".join(
         f"SELECT {number}, label::text, value::float8 "  # noqa: S608 - constant SQL
         f"FROM ({gauge.sql}) AS _ (label, value) WHERE value IS NOT NULL"
@@ -155,10 +161,11 @@ def _query(without: tuple[str, ...] = ()) -> bytes:
     ).encode()
 
 
-QUERY = _query()
-"""The query for all gauges. Each row contains the gauge's index in `GAUGES`, a label and a value."""
-WITHOUT_TABLES = _query(_TABLE_GAUGE_PREFIXES)
-"""The query without the table gauges, for a distributed database, where Citus rejects `QUERY`."""
+# This is a separate statement, because a policy that needs a tenant can fail while the gauges' query is planned.
+_RESTRICTED = """
+    SELECT name FROM unnest(%s::text[]) AS name, to_regclass(name) AS id
+    WHERE row_security_active(id) OR NOT has_any_column_privilege(id, 'SELECT')
+"""
 
 Values = list[tuple[str | None, float]]
 
@@ -178,7 +185,8 @@ class Statistics:
         self._lock = threading.Lock()
         self._connection: DeadlineConnection | None = None
         self._process = os.getpid()
-        self._sql = QUERY
+        self._unsupported: tuple[str, ...] = ()
+        self._warned: set[str] = set()
         self._read: dict[Gauge, Values] = {}
         self._closed = False
 
@@ -201,19 +209,35 @@ class Statistics:
         values: dict[Gauge, Values] = {gauge: [] for gauge in GAUGES}
         try:
             connection = self._ensure_connection()
+            restricted = self._find_restricted(connection)
             try:
-                rows = connection.execute(self._sql).fetchall()
+                rows = connection.execute(build_query(self._unsupported + restricted)).fetchall()
             except psycopg.errors.FeatureNotSupported:
                 # The database does not support the table gauges, so omit them from now on. Otherwise, the server would
                 # log an error at every metrics collection.
-                self._sql = WITHOUT_TABLES
-                rows = connection.execute(self._sql).fetchall()
+                self._unsupported = _TABLE_GAUGE_PREFIXES
+                rows = connection.execute(build_query(self._unsupported + restricted)).fetchall()
             for number, label, value in rows:
                 values[GAUGES[number]].append((label, value))
         except (MeshStorageError, psycopg.Error) as error:
             logger.debug("could not read the server statistics", exc_info=error)
             self._disconnect()
         return values
+
+    def _find_restricted(self, connection: DeadlineConnection) -> tuple[str, ...]:
+        """Return the names of the gauges whose rows may be hidden from the role, and warn about them once."""
+        tables = {table for (table,) in connection.execute(_RESTRICTED, [_READ_TABLES])}
+        names = tuple(gauge.name for gauge in GAUGES if gauge.table in tables)
+        if not self._warned.issuperset(names):
+            self._warned.update(names)
+            logger.warning(
+                "omitting %s, because row-level security or a missing privilege hides rows of %s; collect the server "
+                "gauges as a role with BYPASSRLS and SELECT, and pass statistics=False here",
+                " and ".join(names),
+                " and ".join(sorted(tables)),
+                extra={"event": "gauges_omitted"},
+            )
+        return names
 
     def _ensure_connection(self) -> DeadlineConnection:
         if self._process != os.getpid():  # This is a forked child, and the connection belongs to the parent process.

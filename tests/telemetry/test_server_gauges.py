@@ -17,7 +17,7 @@ from sqlalchemy import text
 from mesh_storage import MeshStorage
 from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
 from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
-from mesh_storage.telemetry.server_gauges import QUERY
+from mesh_storage.telemetry.server_gauges import build_query
 from mesh_storage.testing import MessageFactory
 from tests.replicas.conftest import deployed, pause, put, resume
 from tests.support.helpers import Raw
@@ -56,7 +56,7 @@ def queries(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     execute = DeadlineConnection.execute
 
     def counted(self: DeadlineConnection, query: Any, *args: Any, **kwargs: Any) -> Any:
-        if query == QUERY:
+        if query == build_query():
             seen.append(query)
         return execute(self, query, *args, **kwargs)
 
