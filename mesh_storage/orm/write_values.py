@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, make_transient
 from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.sql import visitors
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node
@@ -71,6 +72,16 @@ def check_changed_labels(entities: Iterable[object]) -> None:
             is_written = not state.has_identity or LABELS in state.committed_state
             if is_written and labels is not None and not is_sql(labels.__class__):
                 check_labels(f"{type(entity).__name__}.labels", labels)
+
+
+def check_bulk_labels(entity: Any, rows: Iterable[Mapping[str, Any]], statement: Any = None) -> None:
+    """Reject `labels` in the rows of a session's bulk write, because SQLAlchemy ignores keys that are not mapped."""
+    model = sa.inspect(entity).class_
+    if not has_library_labels(model) or not any("labels" in row for row in rows):
+        return
+    if not any(isinstance(part, sa.BindParameter) and part.key == "labels" for part in visitors.iterate(statement)):
+        field = f"{model.__name__}.labels"
+        raise InvalidInputError(f"{field} is named {LABELS} in the rows of a bulk write; rename the key", field=field)
 
 
 class WritePreparer(Generic[M]):

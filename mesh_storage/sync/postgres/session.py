@@ -9,7 +9,7 @@ Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from itertools import chain
@@ -26,7 +26,7 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersio
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.session_tracker import SessionTracker
-from mesh_storage.orm.write_values import check_changed_labels
+from mesh_storage.orm.write_values import check_bulk_labels, check_changed_labels
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage.sync.concurrency import call_back
@@ -200,6 +200,18 @@ class JoinedSession(Session):
                 raise
             raise failure from error
 
+    def bulk_insert_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
+        """Check the rows and insert them. SQLAlchemy has no event for this method."""
+        rows = list(mappings)
+        check_bulk_labels(mapper, rows)
+        super().bulk_insert_mappings(mapper, rows, *args, **kwargs)
+
+    def bulk_update_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]]) -> None:
+        """Check the rows and update them. SQLAlchemy has no event for this method."""
+        rows = list(mappings)
+        check_bulk_labels(mapper, rows)
+        super().bulk_update_mappings(mapper, rows)
+
     def commit(self) -> None:
         """Flush without committing, because the unit of work may still roll the changes back."""
         self.flush()
@@ -315,6 +327,13 @@ for _becomes_stored in ("loaded_as_persistent", "pending_to_persistent", "detach
 @event.listens_for(JoinedSession, "do_orm_execute")
 def _note_query(executed: ORMExecuteState) -> None:
     cast("JoinedSession", executed.session).next_query = executed
+
+
+@event.listens_for(JoinedSession, "do_orm_execute")
+def _check_labels(executed: ORMExecuteState) -> None:
+    rows = executed.parameters
+    if rows and (executed.is_insert or executed.is_update) and executed.bind_mapper is not None:
+        check_bulk_labels(executed.bind_mapper, [rows] if isinstance(rows, Mapping) else rows, executed.statement)
 
 
 @event.listens_for(JoinedSession, "do_orm_execute")
