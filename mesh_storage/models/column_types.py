@@ -1,6 +1,7 @@
 """Column types and constraints shared by several models."""
 
 import re
+import sys
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
@@ -74,6 +75,12 @@ def ulid(column: str) -> CheckConstraint:
 def status() -> CheckConstraint:
     """Return a check constraint for the status format that the mesh services use."""
     return CheckConstraint(f"status ~ '^{_STATUS}$'", name="status")
+
+
+def as_status(spelling: str) -> str:
+    """Expand a short status such as `connected` to `STATUS_CONNECTED`."""
+    name = spelling.upper().replace(" ", "_")
+    return sys.intern(name if name.startswith("STATUS_") else f"STATUS_{name}")
 
 
 def not_empty(column: str) -> CheckConstraint:

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from mesh_storage.models import Node, NodeState
-from mesh_storage.models.column_types import clamp_timestamp_sql
+from mesh_storage.models.column_types import as_status, clamp_timestamp_sql
 from mesh_storage.models.inspection import table_of
 from mesh_storage.nodes import label_sql
 from mesh_storage.nodes.selectors import Selector, parse_selector
@@ -30,6 +30,7 @@ NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
 
 _STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
+_NEVER = sa.literal_column("'-infinity'", sa.DateTime(timezone=True))
 _NAMESAKE = table_of(Node).alias("namesake")
 _HAS_NAMESAKE = (
     sa.exists()
@@ -56,6 +57,23 @@ def with_states(model: ModelInfo[Any]) -> Rows:
     key, *columns = _STATES[1].c
     own_key = sa.case((key.is_not(None) & ~_HAS_NAMESAKE, key)).label(internal("name_key"))
     return _join_states(model.selected, NODES.columns["name"]).add_columns(*_STATES[0].c, own_key, *columns)
+
+
+@cache
+def _match_liveness(*, lost: bool) -> sa.ColumnElement[bool]:
+    """Return the condition that the state which `with_state` yields for a node is, or is not, marked as lost."""
+    by_id, by_name = (state.c for state in _STATES)
+    is_newer = by_id.node_id.is_(None) | (by_name.updated_at > sa.func.coalesce(by_id.updated_at, _NEVER))
+    uses_name = by_name.node_id.is_not(None) & is_newer & ~_HAS_NAMESAKE
+    is_lost = sa.case((uses_name, _is_marked(by_name)), else_=_is_marked(by_id))
+    ids = _join_states(sa.select(NODES.columns["id"]), NODES.columns["name"])
+    # Citus rejects a correlated subquery on the states. NOT IN is avoided, because PostgreSQL cannot plan it as a join.
+    return NODES.columns["id"].in_(ids.where(is_lost.is_(True) if lost else is_lost.is_not(True)).correlate(None))
+
+
+def _is_marked(state: Any) -> Any:
+    # On Citus, an earlier release's heartbeat does not clear `lost_at`.
+    return state.lost_at >= sa.func.coalesce(state.updated_at, _NEVER)
 
 
 def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:
@@ -101,21 +119,28 @@ class NodeListing(Listing[M]):
         name_contains: str | None = None,
         selector: Selector | None = None,
         *,
+        lost: bool | None = None,
         selected: Rows | None = None,
         is_paged: bool = True,
     ) -> None:
         self.criteria = [*criteria]
         filters = dict[str, Any]()
+        statuses = list[str]()
         if isinstance(status, str):
             filters["status"] = validation.text("status", status, 255)
         elif status is not None:
             filters["statuses"] = sorted(
                 {validation.text("status", value, 255) for value in validation.many("status", status)}
             )
-            self.criteria.append(Node.status.in_(filters["statuses"]))
+        if status is not None:
+            given = [filters["status"]] if "status" in filters else filters["statuses"]
+            # The given spelling still matches, because an application may have relaxed the column's constraint.
+            statuses = sorted({*given, *map(as_status, given)})
+            column = NODES.columns["status"]
+            self.criteria.append(column == statuses[0] if len(statuses) == 1 else column.in_(statuses))
         ids = {"region_id": region_id, "mesh_id": mesh_id}
         filters |= {name: validation.text(name, value) for name, value in ids.items() if value is not None}
-        self.criteria += [NODES.columns[name] == value for name, value in filters.items() if name != "statuses"]
+        self.criteria += [NODES.columns[name] == value for name, value in filters.items() if name in ids]
         if name_contains is not None:
             filters["name_contains"] = validation.text("name_contains", name_contains, 255, empty=True)
             part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
@@ -124,6 +149,9 @@ class NodeListing(Listing[M]):
         if requirements:
             filters["selector"] = sorted(map(repr, map(tuple, requirements)))
             self.criteria += label_sql.build_criteria(requirements)
+        if lost is not None:
+            filters["lost"] = validation.flag("lost", lost)
+            self.criteria.append(_match_liveness(lost=lost))
         self._uses_label_index = label_sql.uses_index(requirements)
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
         if self._named not in _ORDERS:
@@ -135,7 +163,10 @@ class NodeListing(Listing[M]):
         indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
         # For a selector that no index supports, reading the nodes in sort order is the best plan.
         narrowing = set(filters) if self._uses_label_index else filters.keys() - {"selector"}
-        self._may_walk_far = not indexed.get(self._named or "", narrowing).issuperset(narrowing)
+        if len(statuses) > 1:
+            narrowing.add("statuses")
+        # `_part` would evaluate the subquery of `lost` as a column, which takes quadratic time in a large fleet.
+        self._may_walk_far = lost is None and not indexed.get(self._named or "", narrowing).issuperset(narrowing)
 
     def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
         """Return the query for a list. The first nodes that match a selector are read like a page; see `_part`."""

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
 import pytest
 
-from mesh_storage import Batch, InvalidInputError, MeshStorage, Node, NodeState, UnitOfWork
+from mesh_storage import Batch, InvalidInputError, Mesh, MeshStorage, Node, NodeState, UnitOfWork
 from mesh_storage.testing import Databases, NodeFactory
 from tests.support import both_apis, reusable_database
-from tests.support.helpers import POLL, Raw, at_once
+from tests.support.helpers import POLL, Raw, at_once, listening
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -216,3 +217,39 @@ def test_stale_supports_paging_and_can_exclude_deleted_nodes(storage: MeshStorag
             last = part[-1]
         assert found == ids
         assert [state.node_id for state in uow.node_states.stale(60, existing=True)] == [ids[0], *ids[2:]]
+
+
+@pytest.mark.parametrize("through_session", [False, True])
+def test_lost_filter_follows_the_latest_state_of_each_node(
+    storage: MeshStorage, raw: Raw, through_session: bool
+) -> None:
+    gone = ["by-id", "by-name", "both"]
+    others = ["never", "healthy", "recovered", "now-by-id", "now-by-name", "shared"]
+    ids = {name: storage.nodes.add(Node(name=name, ip_address="a", labels={"a": "b"})).id for name in gone + others}
+    silent = [*(ids[name] for name in ("by-id", "both", "recovered", "now-by-name")), *gone[1:], "now-by-id", "shared"]
+    storage.node_states.put_many(dict.fromkeys(silent, 1))
+    silence(raw, silent)
+    storage.node_states.mark_lost(MINUTE)
+    storage.node_states.put_many(dict.fromkeys([ids["healthy"], ids["recovered"], ids["now-by-id"], "now-by-name"], 1))
+    mesh = storage.meshes.add(Mesh(name="other"))
+    storage.nodes.add(Node(name="shared", ip_address="a", mesh_id=mesh.id, labels={"a": "b"}))
+
+    nodes = storage.nodes
+    with listening("before_execute", lambda *_: None) if through_session else nullcontext():
+        for is_lost, names in ((True, sorted(gone)), (False, sorted([*others, "shared"]))):
+            assert nodes.count(lost=is_lost) == len(names)
+            assert nodes.exists(Node.name == "never", lost=is_lost) != is_lost
+            with storage.begin() as uow:
+                assert [node.name for node in uow.nodes.list(lost=is_lost, order_by="name", for_update=True)] == names
+            assert sorted(node.name for node, _ in nodes.with_state(lost=is_lost, batch_size=2)) == names
+            for order, selector in itertools.product(("id", "name", "created", "last_seen"), (None, "a=b")):
+                streamed = nodes.stream(lost=is_lost, order_by=order, selector=selector, batch_size=2)
+                assert sorted(node.name for node in streamed) == names
+
+
+def test_lost_filter_rejects_other_types_and_foreign_cursors(storage: MeshStorage) -> None:
+    add(storage, 2)
+    with pytest.raises(InvalidInputError, match="lost"):
+        storage.nodes.count(lost="false")  # type: ignore[arg-type]
+    with pytest.raises(InvalidInputError, match="after"):
+        storage.nodes.page(lost=True, after=storage.nodes.page(lost=False, limit=1).next)

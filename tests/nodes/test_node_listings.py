@@ -60,6 +60,8 @@ FILTERS: list[tuple[dict[str, Any], Callable[[Node], bool]]] = [
     ({}, lambda _: True),
     ({"status": "STATUS_A"}, lambda node: node.status == "STATUS_A"),
     ({"status": ["STATUS_C", "STATUS_A", "STATUS_A"]}, lambda node: node.status in ("STATUS_A", "STATUS_C")),
+    ({"status": "a"}, lambda node: node.status == "STATUS_A"),
+    ({"status": ["Status c", "A"]}, lambda node: node.status in ("STATUS_A", "STATUS_C")),
     ({"status": []}, lambda _: False),
     ({"status": "STATUS_NONE"}, lambda _: False),
     ({"status": "STATUS_A", "region_id": REGION}, lambda node: (node.status, node.region_id) == ("STATUS_A", REGION)),

@@ -353,6 +353,16 @@ def test_repository_query_uses_index_and_avoids_large_sorts(url: str, executed: 
                 assert max(inner["Plan Rows"] for inner in step["Plans"]) < ROWS / 2, described
 
 
+@pytest.mark.parametrize("lost", [True, False])
+@pytest.mark.parametrize("filters", [{}, {"order_by": "name"}, {"mesh_id": id_of("mesh", 10_007), "status": "h"}])
+def test_page_by_liveness_scans_no_table(url: str, executed: Executed, lost: bool, filters: dict[str, Any]) -> None:
+    """The generic plan is not checked: it assumes a page of 10% of the nodes, so the server prefers the custom one."""
+    ((sql, parameters),) = execute(url, executed, lambda uow: uow.nodes.page(lost=lost, **filters))
+    with psycopg.connect(url) as connection:
+        plan = plan_of(connection, "custom", sql, parameters)
+    assert "Seq Scan" not in {step["Node Type"] for step in steps(plan)}, json.dumps(plan, indent=1)
+
+
 NUMBERS = range(17_000, 17_020)
 BATCHED: dict[str, Callable[[MeshStorage, int], object]] = {
     "state.put": lambda storage, n: storage.state.put(f"key-{n}", b""),

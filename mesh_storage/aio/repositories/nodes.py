@@ -156,6 +156,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         limit: int | None = None,
@@ -167,7 +168,16 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
         listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
+            self._model,
+            criteria,
+            order_by,
+            mesh_id,
+            status,
+            region_id,
+            name_contains,
+            selector,
+            lost=lost,
+            is_paged=False,
         )
         return await self._list(listing, load, limit, for_update, offset=offset)
 
@@ -180,13 +190,23 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         for_update: ForUpdate = False,
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
         listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
+            self._model,
+            criteria,
+            order_by,
+            mesh_id,
+            status,
+            region_id,
+            name_contains,
+            selector,
+            lost=lost,
+            is_paged=False,
         )
         return next(iter(await self._list(listing, load, 1, for_update)), None)
 
@@ -199,6 +219,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         after: str | None = None,
@@ -209,11 +230,14 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         Args:
             criteria: Conditions on node attributes, such as `Node.port == 8443`.
             mesh_id: List only the nodes of this mesh.
-            status: List only nodes with this status, or with one of these statuses.
+            status: List only nodes with this status, or with one of these statuses. As on the command line,
+                `connected` is short for `STATUS_CONNECTED`.
             region_id: List only the nodes in this region.
             name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
             selector: List only nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes'
                 syntax such as `"site in (ams,fra),role=gateway,!retired"`.
+            lost: If True, list only the nodes that `node_states.mark_lost` has marked and that have not reported
+                since. If False, list all others, including those that have never reported.
             order_by: Expressions such as `Node.created.desc()`, attribute names such as `created` (oldest first), or
                 `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
                 that have no state last. Sorting by `last_seen` reads all nodes and states. With that sort order, a node
@@ -225,7 +249,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        listing = NodeListing(
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        )
         return await self._page(listing, load, after, limit)
 
     @reads
@@ -237,12 +263,15 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         batch_size: int = 1000,
     ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        listing = NodeListing(
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        )
         return self._stream(listing, load, batch_size)
 
     @reads
@@ -254,22 +283,30 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        listing = NodeListing(
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        )
         return await super().count(*listing.criteria)
 
     @reads
-    async def exists(self, *criteria: Criterion, selector: Selector | None = None) -> bool:
-        """Return whether any node matches all criteria and the label selector."""
-        if selector is None:
+    async def exists(self, *criteria: Criterion, selector: Selector | None = None, lost: bool | None = None) -> bool:
+        """Return whether any node matches all criteria, the label selector and `lost`."""
+        if selector is None and lost is None:
             return await super().exists(*criteria)
-        return await self.first(*criteria, selector=selector) is not None
+        return await self.first(*criteria, selector=selector, lost=lost) is not None
 
     @reads
     def with_state(
-        self, *criteria: Criterion, mesh_id: str | None = None, selector: Selector | None = None, batch_size: int = 1000
+        self,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
+        selector: Selector | None = None,
+        lost: bool | None = None,
+        batch_size: int = 1000,
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         """Yield each matching node with its runtime state (None if it has none), in id order.
 
@@ -277,7 +314,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         that is stored under a name is ignored while several nodes have that name.
         """
         selected = with_states(self._model)
-        listing = NodeListing(self._model, criteria, None, mesh_id=mesh_id, selector=selector, selected=selected)
+        listing = NodeListing(
+            self._model, criteria, None, mesh_id=mesh_id, selector=selector, lost=lost, selected=selected
+        )
         return self._with_states(listing, validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
     async def _with_states(

@@ -22,7 +22,7 @@ from mesh_storage.cli.data.editing import (
     node_named,
 )
 from mesh_storage.cli.output import Answer, Exit
-from mesh_storage.topology.columns import as_status
+from mesh_storage.models.column_types import as_status
 
 _COLUMNS: dict[str, str | Callable[[Item], object]] = {
     "NAME": "name",
@@ -36,7 +36,8 @@ _COLUMNS: dict[str, str | Callable[[Item], object]] = {
 
 def _item(node: Node, mesh: str | None, state: NodeState | None) -> Item:
     last_seen, lost_at = (None, None) if state is None else (state.updated_at, state.lost_at)
-    extra = {"labels": node.mesh_labels, "mesh": mesh, "last_seen": last_seen, "lost": lost_at is not None}
+    is_lost = lost_at is not None and lost_at >= (last_seen or lost_at)
+    extra = {"labels": node.mesh_labels, "mesh": mesh, "last_seen": last_seen, "lost": is_lost}
     return attributes("nodes", node) | extra
 
 
@@ -63,9 +64,10 @@ def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         criteria.append(
             or_(*(column.collate("default").icontains(options.search, autoescape=True) for column in searched))
         )
-    items = _items(storage, *criteria, mesh_id=mesh_id, status=status, selector=",".join(options.selector or ()))
+    selector = ",".join(options.selector or ())
+    items = _items(storage, *criteria, mesh_id=mesh_id, status=status, selector=selector, lost=options.lost or None)
     if options.lost:
-        return listing(options, "lost nodes", (item for item in items if item["lost"]), _COLUMNS)
+        return listing(options, "lost nodes", items, _COLUMNS)
     if as_status("lost") in (status or ()):
         warn(options, "a node's status does not change when the node is lost; to list lost nodes, use --lost")
     return listing(options, "nodes", items, _COLUMNS)

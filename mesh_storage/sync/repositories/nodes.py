@@ -154,6 +154,7 @@ class NodeRepository(ModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         limit: int | None = None,
@@ -165,7 +166,16 @@ class NodeRepository(ModelRepository[NodeT]):
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
         listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
+            self._model,
+            criteria,
+            order_by,
+            mesh_id,
+            status,
+            region_id,
+            name_contains,
+            selector,
+            lost=lost,
+            is_paged=False,
         )
         return self._list(listing, load, limit, for_update, offset=offset)
 
@@ -178,13 +188,23 @@ class NodeRepository(ModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         for_update: ForUpdate = False,
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
         listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, is_paged=False
+            self._model,
+            criteria,
+            order_by,
+            mesh_id,
+            status,
+            region_id,
+            name_contains,
+            selector,
+            lost=lost,
+            is_paged=False,
         )
         return next(iter(self._list(listing, load, 1, for_update)), None)
 
@@ -197,6 +217,7 @@ class NodeRepository(ModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         after: str | None = None,
@@ -207,11 +228,14 @@ class NodeRepository(ModelRepository[NodeT]):
         Args:
             criteria: Conditions on node attributes, such as `Node.port == 8443`.
             mesh_id: List only the nodes of this mesh.
-            status: List only nodes with this status, or with one of these statuses.
+            status: List only nodes with this status, or with one of these statuses. As on the command line,
+                `connected` is short for `STATUS_CONNECTED`.
             region_id: List only the nodes in this region.
             name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
             selector: List only nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes'
                 syntax such as `"site in (ams,fra),role=gateway,!retired"`.
+            lost: If True, list only the nodes that `node_states.mark_lost` has marked and that have not reported
+                since. If False, list all others, including those that have never reported.
             order_by: Expressions such as `Node.created.desc()`, attribute names such as `created` (oldest first), or
                 `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
                 that have no state last. Sorting by `last_seen` reads all nodes and states. With that sort order, a node
@@ -223,7 +247,9 @@ class NodeRepository(ModelRepository[NodeT]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        listing = NodeListing(
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        )
         return self._page(listing, load, after, limit)
 
     @reads
@@ -235,12 +261,15 @@ class NodeRepository(ModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         batch_size: int = 1000,
     ) -> Generator[NodeT, None, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        listing = NodeListing(
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        )
         return self._stream(listing, load, batch_size)
 
     @reads
@@ -252,22 +281,30 @@ class NodeRepository(ModelRepository[NodeT]):
         region_id: str | None = None,
         name_contains: str | None = None,
         selector: Selector | None = None,
+        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        listing = NodeListing(self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector)
+        listing = NodeListing(
+            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        )
         return super().count(*listing.criteria)
 
     @reads
-    def exists(self, *criteria: Criterion, selector: Selector | None = None) -> bool:
-        """Return whether any node matches all criteria and the label selector."""
-        if selector is None:
+    def exists(self, *criteria: Criterion, selector: Selector | None = None, lost: bool | None = None) -> bool:
+        """Return whether any node matches all criteria, the label selector and `lost`."""
+        if selector is None and lost is None:
             return super().exists(*criteria)
-        return self.first(*criteria, selector=selector) is not None
+        return self.first(*criteria, selector=selector, lost=lost) is not None
 
     @reads
     def with_state(
-        self, *criteria: Criterion, mesh_id: str | None = None, selector: Selector | None = None, batch_size: int = 1000
+        self,
+        *criteria: Criterion,
+        mesh_id: str | None = None,
+        selector: Selector | None = None,
+        lost: bool | None = None,
+        batch_size: int = 1000,
     ) -> Generator[tuple[NodeT, NodeState | None], None, None]:
         """Yield each matching node with its runtime state (None if it has none), in id order.
 
@@ -275,7 +312,9 @@ class NodeRepository(ModelRepository[NodeT]):
         that is stored under a name is ignored while several nodes have that name.
         """
         selected = with_states(self._model)
-        listing = NodeListing(self._model, criteria, None, mesh_id=mesh_id, selector=selector, selected=selected)
+        listing = NodeListing(
+            self._model, criteria, None, mesh_id=mesh_id, selector=selector, lost=lost, selected=selected
+        )
         return self._with_states(listing, validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
     def _with_states(self, listing: Listing[NodeT], size: int) -> Generator[tuple[NodeT, NodeState | None], None, None]:
