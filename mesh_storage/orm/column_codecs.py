@@ -157,6 +157,8 @@ class ColumnCodec:
         except InvalidInputError:
             raise
         except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, psycopg.Error) as error:
+            if attribute is None:
+                raise validation.wrong_type(self.field, None, f"a value of type {self.type_name}") from error
             message = f"{self.field} cannot store this {type(attribute).__name__}: the column type is {self.type_name}"
             raise InvalidInputError(message, field=self.field) from error
 

@@ -41,10 +41,17 @@ _ULID = re.compile(r"[a-z]{2,10}_[0-9A-HJKMNP-TV-Z]{26}\Z")
 HASH = re.compile(r"scrypt(\$\d+){3}(\$[0-9a-f]+){2}\Z")
 
 
+def wrong_type(field: str, value: object, expected: str) -> InvalidInputError:
+    """Return the error for a value of the wrong type. An attribute that the caller omitted arrives as None."""
+    if value is None:
+        return InvalidInputError(f"{field} is missing or None; it must be {expected}", field=field)
+    return InvalidInputError(f"{field} must be {expected}, not {type(value).__name__}", field=field)
+
+
 def text(field: str, value: object, limit: int | None = None, *, empty: bool = False) -> str:
     """Validate a string of at most `limit` characters. An empty string is accepted only if `empty` is true."""
     if not isinstance(value, str):
-        raise InvalidInputError(f"{field} must be a str, not {type(value).__name__}", field=field)
+        raise wrong_type(field, value, "a str")
     if not value and not empty:
         raise InvalidInputError(f"{field} must not be empty", field=field)
     limit = MAX_STATEMENT_BYTES if limit is None else limit
@@ -59,7 +66,7 @@ def text(field: str, value: object, limit: int | None = None, *, empty: bool = F
 
 def integer(field: str, value: object, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise InvalidInputError(f"{field} must be an int, not {type(value).__name__}", field=field)
+        raise wrong_type(field, value, "an int")
     if not low <= value <= high:
         raise InvalidInputError(f"{field} must be from {low} to {high}", field=field)
     return value if type(value) is int else int(value)
@@ -71,7 +78,7 @@ def content(field: str, value: object) -> bytes:
     The limit exists because pg_dump writes bytes as hex, and cannot write a line longer than 1 GB.
     """
     if not isinstance(value, bytes):
-        raise InvalidInputError(f"{field} must be bytes, not {type(value).__name__}", field=field)
+        raise wrong_type(field, value, "bytes")
     if len(value) > _CONTENT_BYTES:
         raise InvalidInputError(f"{field} has {len(value)} bytes; {_CONTENT_BYTES} is the limit", field=field)
     return value if type(value) is bytes else bytes(value)
@@ -88,7 +95,7 @@ def ulid(field: str, value: object) -> str:
 def number(field: str, value: object) -> Decimal:
     """Validate a non-negative number and convert it to `Decimal`. A float is converted exactly, without rounding."""
     if isinstance(value, bool) or not isinstance(value, (int, float, Decimal)):
-        raise InvalidInputError(f"{field} must be a Decimal, int or float, not {type(value).__name__}", field=field)
+        raise wrong_type(field, value, "a Decimal, int or float")
     numeric_size(field, value)
     decimal = Decimal(value)
     if not decimal.is_finite() or decimal < 0:
@@ -114,7 +121,7 @@ def numeric_size(field: str, value: object) -> None:
 def time(field: str, value: object) -> datetime:
     """Validate a timezone-aware datetime and convert it to UTC."""
     if not isinstance(value, datetime):
-        raise InvalidInputError(f"{field} must be a datetime, not {type(value).__name__}", field=field)
+        raise wrong_type(field, value, "a datetime")
     if value.utcoffset() is None:
         raise InvalidInputError(f"{field} must have a time zone", field=field)
     try:
@@ -134,10 +141,7 @@ def unix_time(field: str, value: object) -> int:
     if isinstance(value, int):
         return integer(field, value)
     if not isinstance(value, datetime):
-        raise InvalidInputError(
-            f"{field} must be an int (Unix time in seconds) or an aware datetime, not {type(value).__name__}",
-            field=field,
-        )
+        raise wrong_type(field, value, "an int (Unix time in seconds) or an aware datetime")
     if value.utcoffset() is None:
         raise InvalidInputError(
             f"{field} must have a time zone; pass an aware datetime, such as datetime.now(UTC)", field=field
@@ -158,7 +162,7 @@ def join_key_hash(field: str, value: object) -> str:
 
 def flag(field: str, value: object) -> bool:
     if not isinstance(value, bool):
-        raise flag_error(field, value)
+        raise wrong_type(field, value, "True or False") if value is None else flag_error(field, value)
     return value
 
 
