@@ -177,8 +177,11 @@ def run_offline() -> None:
 
 def run_online(connect: dict[str, Any]) -> None:
     """Run the migrations. A revision that hits the lock timeout is rolled back and retried, so traffic can proceed."""
+    is_silent = context.config.attributes.get("is_silent", False)
     with runner.migration_lock(connect) as check_lock:
-        runner.run(runner.create_engine(connect), lambda connection: migrate(connection, check_lock))
+        runner.run(
+            runner.create_engine(connect), lambda connection: migrate(connection, check_lock), is_silent=is_silent
+        )
 
 
 def migrate(connection: sqlalchemy.Connection, check_lock: Callable[[], object]) -> None:

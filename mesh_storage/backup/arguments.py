@@ -1,16 +1,18 @@
-"""Validate the arguments of backup, restore and verify: the path, the number of jobs and the progress callback."""
+"""Validate the arguments of backup, restore and verify."""
 
 from __future__ import annotations
 
 import errno
 import os
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
 from mesh_storage.errors import InvalidInputError, UnavailableError
+from mesh_storage.postgres.connect.target import Server
+from mesh_storage.sync.bootstrap import opened
 
 JOBS = 4
 """Default number of parallel jobs."""
@@ -33,6 +35,15 @@ class Progress:
 
 Report: TypeAlias = Callable[[Progress], None]
 """A progress callback. If the callback raises an exception, the backup or restore is aborted."""
+
+
+def open_url(url: object, *, create: bool) -> closing[Server]:
+    """Return a context manager for the server at a URL that was passed as `server`."""
+    if not isinstance(url, str):
+        raise InvalidInputError(
+            f"server must be a database URL as a str, such as storage.url, not {type(url).__name__}", field="server"
+        )
+    return opened(url, create=create)
 
 
 def check_jobs(jobs: int) -> None:

@@ -21,6 +21,7 @@ from mesh_storage.errors import (
 )
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.target import Server
+from mesh_storage.postgres.events.listeners import SilentConnection
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, translated, value
 from mesh_storage.schema.table_lookup import Location
@@ -72,7 +73,7 @@ def _explain_missing_privilege() -> Generator[None]:
 
 def _connect(arguments: dict[str, Any]) -> sqlalchemy.Connection:
     try:
-        return engine.create_engine(arguments).execution_options(isolation_level="READ COMMITTED").connect()
+        return SilentConnection(engine.create_engine(arguments)).execution_options(isolation_level="READ COMMITTED")
     except sqlalchemy.exc.DBAPIError as error:
         refused, cause = connection_refused(error)
     raise refused from cause

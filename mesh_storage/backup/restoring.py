@@ -20,18 +20,19 @@ from mesh_storage.backup import (
     overwriting,
     table_prerequisites,
 )
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_path, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_path, checked_report, open_url
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema import distribution, table_lookup
+from mesh_storage.schema import deploy, distribution, table_lookup
 from mesh_storage.schema.migrations import compatibility, runner
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import require_session
 from mesh_storage.tables import validation
+from mesh_storage.util.redaction import as_secret
 
 logger = logging.getLogger("mesh_storage")
 
@@ -47,7 +48,7 @@ _PARALLEL = """
 
 
 def restore(
-    server: Server,
+    server: Server | str,
     path: str | os.PathLike[str],
     *,
     overwrite: bool = False,
@@ -65,7 +66,7 @@ def restore(
     the backup has row-level security, the upgrade runs in the restore transaction. Otherwise, it follows the commit.
 
     Args:
-        server: The server that hosts the target database.
+        server: The URL of the target database, or its open server.
         path: The backup directory.
         overwrite: If True, replace the rows in existing tables. If False, the tables must be missing or empty.
         jobs: The number of server processes that build each index. Each process gets 64 MB of memory.
@@ -86,6 +87,10 @@ def restore(
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The database cannot be reached, or its disk is full.
     """
+    if not isinstance(server, Server):
+        server = as_secret(server)
+        with open_url(server, create=True) as opened:
+            return restore(opened, path, overwrite=overwrite, jobs=jobs, progress=progress)
     source = checked_path(path)
     report = checked_report(progress)
     check_jobs(jobs)
@@ -163,7 +168,7 @@ def restore_checked(
     newer_tables.warn_of_mismatch(manifest, loaded.columns)
     is_current = manifest.revision == schema.head() and _version_table(manifest) == table_names.VERSION_TABLE
     if not upgrade_before_commit and not is_current:
-        schema.upgrade_server(server)
+        deploy.run("upgrade", server, "head", is_silent=True)
 
 
 def _inspect_target(connection: Driver, manifest: Manifest) -> overwriting.Existing:

@@ -20,6 +20,7 @@ from mesh_storage.backup.arguments import (
     check_jobs,
     checked_path,
     checked_report,
+    open_url,
     path_errors,
 )
 from mesh_storage.backup.catalog import Name
@@ -33,6 +34,7 @@ from mesh_storage.schema.sql_helpers import Driver, execute, quoted, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.sync.bootstrap import require_session
 from mesh_storage.tables import validation
+from mesh_storage.util.redaction import as_secret
 
 logger = logging.getLogger("mesh_storage")
 
@@ -47,7 +49,7 @@ _SET = re.compile(r"^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)", re.MULTILINE)
 
 
 def backup(
-    server: Server,
+    server: Server | str,
     path: str | os.PathLike[str],
     *,
     tables: Iterable[str] = (),
@@ -66,7 +68,7 @@ def backup(
     that path and the reason.
 
     Args:
-        server: The server that hosts the database.
+        server: The URL of the database, or its open server.
         path: The backup directory to create. It must not exist.
         tables: The names of application tables to include in the same snapshot. The types, functions and sequences that
             they need are also included, as is the application's `alembic_version` table. Write `SCHEMA.TABLE` for a
@@ -89,6 +91,10 @@ def backup(
         StorageTimeoutError: A table was locked for longer than `lock_timeout`.
         UnavailableError: The disk is full, or the database cannot be reached.
     """
+    if not isinstance(server, Server):
+        server = as_secret(server)
+        with open_url(server, create=False) as opened:
+            return backup(opened, path, tables=tables, verify=verify, jobs=jobs, progress=progress)
     target = checked_path(path)
     report = checked_report(progress)
     named = [validation.text("tables", name) for name in validation.many("tables", tables)]

@@ -22,6 +22,7 @@ from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
 from mesh_storage.sharding.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
 from mesh_storage.sync.bootstrap import check_session, opened, require_session
 from mesh_storage.sync.postgres import engine
+from mesh_storage.tables import validation
 from mesh_storage.util.redaction import as_secret
 
 if TYPE_CHECKING:
@@ -56,13 +57,20 @@ def head() -> str:
 
 def current(connection: sqlalchemy.Connection) -> str | None:
     """Return the revision of a database, or None if the schema was never deployed."""
+    _check_connection(connection)
     return table_lookup.locate(connection).revision
 
 
 def examine(connection: sqlalchemy.Connection) -> tuple[str | None, tuple[str, ...]]:
     """Return the schema revision, and the table privileges that a service needs but the current role does not have."""
+    _check_connection(connection)
     location, missing = locate(connection)
     return location.revision, missing
+
+
+def _check_connection(connection: object) -> None:
+    if not hasattr(connection, "execute"):
+        raise validation.wrong_type("connection", connection, "a SQLAlchemy Connection")
 
 
 def locate(connection: sqlalchemy.Connection) -> tuple[table_lookup.Location, tuple[str, ...]]:
@@ -153,7 +161,7 @@ def ensure(server: Server) -> Server:
             "foreign key checks; reset it, for example with ALTER ROLE ... RESET session_replication_role"
         )
     if server.embedded is not None and is_outdated:
-        upgrade_server(server)
+        run("upgrade", server, "head", is_silent=True)
     else:
         check(location.revision, location.oldest_release)
     return server.with_synchronous_commit() if "synchronous_commit" in unsafe_settings else server
@@ -195,15 +203,20 @@ def upgrade_server(server: Server, revision: str = "head") -> None:
     run("upgrade", server, revision)
 
 
-def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str) -> None:
-    """Run Alembic's `upgrade` or `downgrade` command to migrate the schema on `server` to `revision`."""
+def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str, *, is_silent: bool = False) -> None:
+    """Run Alembic's `upgrade` or `downgrade` command to migrate the schema on `server` to `revision`.
+
+    With `is_silent`, the migrations do not call the application's SQLAlchemy listeners.
+    """
     from alembic import command
     from alembic.util import CommandError
 
     require_session(server)
     logger.info("deploying the schema", extra={"event": "deploy", "server": server.kind, "revision": revision})
+    config = alembic_config(server.connect)
+    config.attributes["is_silent"] = is_silent
     try:
-        getattr(command, name)(alembic_config(server.connect), revision)
+        getattr(command, name)(config, revision)
     except CommandError as error:
         raise MeshStorageError(f"the {name} to revision {revision} is impossible: {error}") from error
     except MeshStorageError:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from sqlalchemy import CheckConstraint, text
 
-from mesh_storage import InvalidInputError, MeshStorage, Message, UnitOfWork
+from mesh_storage import InvalidInputError, MeshStorage, Message, Node, UnitOfWork, schema
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import public_name
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
@@ -157,3 +157,17 @@ def test_oversized_json_is_rejected_before_encoding(shared: MeshStorage) -> None
             uow.runtime_config.put("k", value)
         assert (error.value.field, error.value.sqlstate) == ("ConfigEntry.value", None)
         assert time.process_time() - began < 1
+
+
+@pytest.mark.parametrize("count", [1, 200])
+def test_omitted_field_is_reported_as_missing(storage: MeshStorage, count: int) -> None:
+    with pytest.raises(InvalidInputError, match=r"Node\.ip_address is missing"):
+        storage.nodes.add_many(Node(name=str(number)) for number in range(count))
+    with pytest.raises(InvalidInputError, match=r"Message\.content is missing"):
+        storage.messages.send_many(Message(id=str(number), from_node="a", to_node="b") for number in range(count))
+
+
+@pytest.mark.parametrize("function", [schema.current, schema.examine])
+def test_url_instead_of_a_connection_is_rejected(function: Callable[[Any], object]) -> None:
+    with pytest.raises(InvalidInputError, match="connection must be a SQLAlchemy Connection"):
+        function("memory:")

@@ -136,11 +136,30 @@ class ListenerTracker:
         return current
 
 
+class SilentConnection(Connection):
+    """A connection that ignores the application's global listeners. It needs its own engine, which it also silences.
+
+    A listener that selects a tenant's role would take away the privileges that administrative work needs. SQLAlchemy
+    has no option to exempt an engine from the listeners on its classes.
+    """
+
+    def __init__(self, engine: Any) -> None:
+        for target in (self, engine, engine.pool, engine.dialect):
+            for _, collection in _collections(target.dispatch):
+                collection.parent_listeners = ()
+        super().__init__(engine)
+
+
+def _collections(dispatch: Any) -> Iterator[tuple[str, Any]]:
+    """Yield each event of one object, with the object's own collection of listeners."""
+    for event in dispatch._event_names:  # noqa: SLF001 - see test_dependencies.py
+        yield event, getattr(dispatch, event).for_modify(dispatch)
+
+
 def _queues(dispatch: Any) -> Iterator[tuple[str, deque[Listener]]]:
     """Yield the class-level and instance-level listeners of each event. SQLAlchemy modifies these deques in place."""
-    for event in dispatch._event_names:  # noqa: SLF001 - see test_dependencies.py
+    for event, collection in _collections(dispatch):
         if event in _STATEMENT_EVENTS or event not in _SHAREABLE_EVENTS:
-            collection = getattr(dispatch, event).for_modify(dispatch)
             yield event, collection.parent_listeners
             yield event, collection.listeners
 

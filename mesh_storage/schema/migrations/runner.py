@@ -15,6 +15,7 @@ import sqlalchemy.exc
 
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.events.listeners import SilentConnection
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import lock_timeouts
 from mesh_storage.schema.sql_helpers import Driver, execute, numbers, quoted, rows, value
@@ -112,11 +113,13 @@ def turn_timed_out(seconds: float) -> StorageTimeoutError:
     )
 
 
-def run(migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], None]) -> None:
+def run(
+    migrating: sqlalchemy.Engine, work: Callable[[sqlalchemy.Connection], None], *, is_silent: bool = False
+) -> None:
     """Run `work` on a connection, and retry on a new connection whenever it hits a lock timeout."""
 
     def attempt() -> None:
-        with migrating.connect() as connection:
+        with SilentConnection(migrating) if is_silent else migrating.connect() as connection:
             try:
                 work(connection)
             except sqlalchemy.exc.PendingRollbackError as error:
