@@ -13,8 +13,12 @@ import logging
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import uvicorn
+
+# The examples import each other as top-level modules, also under `python -m examples.service`.
+sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from service.app import create_app
 from service.background import running

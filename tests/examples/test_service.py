@@ -521,3 +521,8 @@ def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd
     assert re.search(r'<ul id="found"><li><span title="Atlanta">', page), "the first nodes by name"
     assert page.count("<small", page.index('id="history"')) >= 1, "what was sent last"
     assert re.search(r'class="node (up|silent) "', page)
+
+
+def test_service_runs_as_a_module_from_the_repository_root() -> None:
+    command = [sys.executable, "-m", "examples.service", "--help"]
+    assert "--play" in subprocess.check_output(command, cwd=EXAMPLES.parent, text=True)
