@@ -17,6 +17,7 @@ from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.topology import csv_format, graphml_writer, json_format
 from mesh_storage.topology.columns import ATTRIBUTES, quoted
 from mesh_storage.topology.files import Format, format_of
+from mesh_storage.topology.limits import MAX_BYTES
 from mesh_storage.topology.records import Kind, Record, Topology
 
 _BATCH_SIZE = 2000
@@ -34,7 +35,7 @@ class Exported:
     routes: int
     """The number of exported routes."""
     warnings: tuple[str, ...]
-    """The data that the export has left out."""
+    """The data that the export has left out, and whether it is too large to import."""
 
 
 def export_text(
@@ -67,6 +68,9 @@ def export_text(
         text = csv_format.write("routes", topology.routes) if routes else csv_format.write("nodes", topology.nodes)
     else:
         text = json_format.write(topology) if kind == "json" else "".join(graphml_writer.write(topology))
+    if (len(text) if text.isascii() else len(text.encode("utf-8-sig"))) > MAX_BYTES[kind]:
+        problem = f"the export is larger than the import's limit of {MAX_BYTES[kind] >> 20} MiB"
+        topology.warnings.append(f"{problem}; export one mesh at a time with --mesh, or take a backup")
     return Exported(text, *counts, tuple(topology.warnings))
 
 

@@ -107,9 +107,7 @@ def _read_tables(path: str, file: Topology, options: Options, budget: SizeBudget
     if file_format == "graphml":
         tables = graphml_reader.read(chunks, file)
     elif file_format == "json":
-        text = decode(b"".join(chunks), file)
-        budget.spend_json_values(file.source, text)
-        tables = json_format.read(text, file, options)
+        tables = json_format.read(decode(b"".join(chunks), file), file, options)
     else:
         tables = iter([csv_format.read(decode(b"".join(chunks), file), file, options)])
     return ((file.source, table) for table in tables)

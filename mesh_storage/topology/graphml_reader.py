@@ -14,13 +14,11 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.topology import json_format
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.graphml_writer import MESHES, NULLS
-from mesh_storage.topology.limits import check_row_count
+from mesh_storage.topology.limits import check_value_count
 from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
 from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
 
 _MAX_DEPTH = 200
-_MAX_VALUES = 8_000_000
-"""Defaults apply to every element, so the file's size does not limit the number of values."""
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
 _STRUCTURE = frozenset({"graph", "node", "edge", "key", "port", "hyperedge"})
 
@@ -59,6 +57,7 @@ class _GraphParser:
         self._source = source
         self._graph_count = 0
         self._value_count = 0
+        self._size = 0
         self._ids: set[str] = set()
         self._keys: dict[tuple[str, str], tuple[str, str]] = {}
         """The name and the type of each key, by the element that it is for and its id."""
@@ -80,6 +79,7 @@ class _GraphParser:
         parser.CharacterDataHandler = self._add_text
         try:
             for number, chunk in enumerate(chunks):
+                self._size += len(chunk)
                 parser.Parse(chunk if number else chunk.lstrip(b" \t\r\n"), False)
             parser.Parse(b"", True)
         except InvalidInputError:
@@ -152,7 +152,6 @@ class _GraphParser:
             self._add_edge(element)
         elif element.tag == "graph":
             self.meshes = element.cells.get(MESHES)
-        check_row_count(self._source, max(len(self._keys), len(self._ids) + len(self.rows["routes"])))
 
     def _add_key(self, key: _Element) -> None:
         key_id = key.attributes.get("id", "")
@@ -174,8 +173,7 @@ class _GraphParser:
             cells["label"] = element.label
         cells.update(dict.fromkeys(str(cells.pop(NULLS, "")).split()))
         self._value_count += len(cells)
-        if self._value_count > _MAX_VALUES:
-            raise unreadable(self._source, f"the file has more than {_MAX_VALUES:,} values; import it in parts")
+        check_value_count(self._source, "GraphML", self._value_count, self._size)  # Defaults take no space.
         return cells
 
     def _add_node(self, node: _Element) -> None:

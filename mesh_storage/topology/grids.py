@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.topology.addresses import is_word, parse_address
 from mesh_storage.topology.columns import column_of, decimal_mark_of, normalized, quoted
-from mesh_storage.topology.limits import check_row_count
 from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
 from mesh_storage.topology.synonyms import COMMON_VALUES, ROLES, recognize
 from mesh_storage.topology.tables import EMPTY, Options, Row, Table, is_blank, sample_columns
@@ -158,8 +157,7 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
 
     def scan_rows() -> Iterator[Row | Problem]:
         previous: Row | None = None
-        for count, row in enumerate(_read_rows(header, names, read_lines()), 1):
-            check_row_count(source, count)
+        for row in _read_rows(header, names, read_lines()):
             if isinstance(row, Row):
                 if _is_header([*row.cells.values()], header, options) or (
                     previous and _renames_addresses(row, previous)

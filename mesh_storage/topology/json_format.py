@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from decimal import Decimal
 from itertools import islice
@@ -10,11 +11,12 @@ from typing import Any, cast
 
 from mesh_storage.topology.columns import list_examples, normalized
 from mesh_storage.topology.grids import parse_header
-from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_row_count
+from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_value_count
 from mesh_storage.topology.records import ENDS, KINDS, Kind, Problem, Topology, unreadable
 from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
 
 _SHAPE = 'the file must contain an object with the lists "meshes", "nodes", "routes", "links" or "devices"'
+_STRING = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')
 _LISTS: dict[Kind, tuple[str, ...]] = {
     "meshes": ("meshes",),
     "nodes": ("nodes", "devices", "vertices", "hosts", "machines", "results", "result"),
@@ -36,6 +38,8 @@ _WRAPPERS = (
 
 def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     """Yield the tables of a JSON file. A list at the top level contains either nodes or routes."""
+    # A list or an object needs the memory of two values.
+    check_value_count(file.source, "JSON", sum(map(_STRING.sub("", text).count, ",[[{{")), len(text))
     document = _parse(text, file.source, options)
     del text
     keys = _find_lists(document, file.source)
@@ -47,7 +51,6 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
         file.warnings.append(
             f"unknown keys are ignored: {list_examples(unused, 20)}" + ("" if is_foreign else f"; {_SHAPE}")
         )
-    check_row_count(file.source, sum(len(document[key]) for key in keys.values()))
     bidirectional = document.get("directed") is not True if is_node_link else None
     keyed = {kind for kind, key in keys.items() if isinstance(document[key], dict)}
     rows = {kind: [*_read_rows(key, document.pop(key), bidirectional=bidirectional)] for kind, key in keys.items()}

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 from mesh_storage.topology.column_mapping import ColumnMapping
 from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, quoted
-from mesh_storage.topology.limits import check_row_count
 from mesh_storage.topology.records import ENDS, Kind, Problem, Record, Topology, list_locations, unreadable
 from mesh_storage.topology.repeated_names import add_suffixes
 from mesh_storage.topology.row_conversion import RowConverter
@@ -39,7 +38,6 @@ class Collector:
         self._ids = defaultdict[str, NodesById](dict)
         self._links: list[_Links] = []
         self._adjustments = defaultdict[tuple[Kind, str], list[str]](list)
-        self._row_count = 0
 
     def add_table(self, source: str, table: Table) -> None:
         """Validate the rows of a table, and record either each row or its problems."""
@@ -65,8 +63,6 @@ class Collector:
         place = "" if source == self.topology.source else f" of {source}"
         records: list[Record] = []
         for row in table.rows:
-            self._row_count += 1
-            check_row_count(source, self._row_count)
             if isinstance(row, Problem):
                 self.problems.append(replace(row, location=row.location + place))
                 continue

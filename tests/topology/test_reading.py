@@ -114,7 +114,7 @@ def test_missing_and_oversized_files_are_rejected(tmp_path: Path) -> None:
         topology.read_file(tmp_path / "a.csv")
     with (tmp_path / "a.csv").open("wb") as sparse:
         sparse.truncate(MAX_BYTES["csv"] + 1)
-    with pytest.raises(InvalidInputError, match="64 MiB"):
+    with pytest.raises(InvalidInputError, match="256 MiB"):
         topology.read_file(tmp_path / "a.csv")
 
 
