@@ -11,7 +11,7 @@ from mesh_storage.topology.tables import is_blank
 
 _PLACEHOLDERS = frozenset({"-", "--", "\u2013", "\u2014", "?", "n/a", "na", "none", "null", "unknown", "dhcp", "tbd"})
 _PREFIX_LENGTH = re.compile(r"/[\d.]+$")
-_DNS_NAME = re.compile(r"([a-z0-9_-]{1,63}\.){1,126}[a-z][a-z0-9-]*\.?", re.IGNORECASE)
+_DNS_NAME = re.compile(r"(?!(\d+\.){3}[^.]*$)([\w-]{1,63}\.){1,126}[^\W\d][\w-]*\.?")
 
 
 def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
@@ -32,8 +32,8 @@ def choose_address(cell: Any) -> Any:
         return None
     if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
         return None
-    parts = re.findall(r"[^\s,;]+", str(cell))
-    if len(parts) > 1 and all(map(parse_address, parts)):
+    parts = re.findall(r"[^\s,;]+", str(cell).replace(" / ", " "))
+    if parts and parts != [str(cell)] and all(map(parse_address, parts)):
         return choose_address(parts)
     return drop_prefix_length(cell)
 
@@ -46,11 +46,6 @@ def drop_prefix_length(cell: Any) -> Any:
 def is_host(value: Any) -> bool:
     """Return whether a value is an IP address or a DNS name with a domain."""
     return bool(parse_address(value) or _DNS_NAME.fullmatch(str(value)))
-
-
-def is_word(cell: Any) -> bool:
-    """Return whether a cell is text that is neither a placeholder nor has the punctuation of an address."""
-    return isinstance(cell, str) and "." not in cell and ":" not in cell and choose_address(cell) is not None
 
 
 def has_addresses(cells: list[Any], is_address: Callable[[Any], object] = parse_address) -> bool:

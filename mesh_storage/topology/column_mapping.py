@@ -1,20 +1,26 @@
-"""Decide which header of a table supplies which column, and whether the table is read strictly."""
+"""The import policy: which header supplies which column, which columns are guesses, and whether a table is strict.
+
+docs/importing.md states the policy. The other modules only apply these decisions.
+"""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
+from itertools import takewhile
 
 from mesh_storage.topology.addresses import choose_address, has_addresses, is_host, parse_address
-from mesh_storage.topology.columns import COLUMNS, column_of, list_examples, normalized, quoted
-from mesh_storage.topology.records import unreadable
-from mesh_storage.topology.synonyms import SYNONYMS, find_misspelled, recognize
-from mesh_storage.topology.tables import Options, Table
+from mesh_storage.topology.columns import COLUMNS, DIRECTIONS, column_of, is_labels, list_examples, normalized, quoted
+from mesh_storage.topology.records import CONVERT, ENDS, unreadable
+from mesh_storage.topology.synonyms import COMMON_VALUES, SYNONYMS, find_misspelled, recognize
+from mesh_storage.topology.tables import Layout, Options, Table
 
-DIRECTIONS = {"undirected": True, "mutual": True, "bidirectional": True, "directed": False}
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")
 _OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|localaddresses")
+_SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
+_OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|container|pod)(name)?$|^neighbou?r(?!s|count)")
+_OTHER_END = re.compile(r"^(remote|peer|neighbo|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)")
 _HOST_HEADERS = ("host", "hostname", "address")
 _MAX_LISTED = 40
 
@@ -22,11 +28,10 @@ _MAX_LISTED = 40
 class ColumnMapping:
     """The meaning of the headers of one table."""
 
-    def __init__(self, source: str, table: Table, options: Options) -> None:
+    def __init__(self, source: str, table: Table, options: Options, *, has_lenient_nodes: bool) -> None:
         self._source = source
         self._table = table
-        self.headers: dict[str, str] = {}
-        """The header of each column."""
+        self._is_graphml = table.layout is Layout.GRAPHML
         self.fallbacks: dict[str, list[str]] = {"name": [], "ip_address": []}
         """The headers to try if a row has no value under the column's own header."""
         self.labels = {
@@ -42,24 +47,38 @@ class ColumnMapping:
             if wanted and (header := self._find_header(wanted))
         }
         self._disabled = {name for name, wanted in options.columns.items() if not wanted}
-        self._map_headers()
-        present = _REQUIRED & self.headers.keys()
+        self.headers = dict(self.chosen)
+        """The header of each column."""
+        self.candidates = self._rank_headers()
+        self._own = {column.name for header in table.samples if (column := column_of(table.kind, header))}
+        self.is_export = self._own >= {"name", "ip_address", "region_id", "public_key"}
+        present = _REQUIRED & {*self.chosen, *self.candidates}
         self._misspelled = {
             header: name
             for header in self._list_unused()
             if not recognize(table.kind, header) and (name := find_misspelled(table.kind, header, present))
         }
+        has_own_keys = self._own >= ({*ENDS} if table.kind == "routes" else {"name"})
+        self._is_ours = table.layout in (Layout.PLAIN, Layout.GRAPHML) and self._has_own_headers(has_keys=has_own_keys)
+        synonyms = self.candidates.keys() - (table.samples if self._is_graphml else self._own)
+        extends_ours = has_own_keys and table.layout is Layout.PLAIN and "ip_address" not in synonyms
+        self.guessed = synonyms if self._is_ours or extends_ours or self._is_graphml else set[str]()
+        """The columns that may fill in a new row, but not change a stored one."""
+        for name, headers in self.candidates.items():
+            self._choose(name, [header for header in headers if self._is_plausible(name, header)])
         if table.kind == "nodes":
             self._guess_address()
+        is_strict = self._is_ours or not _REQUIRED.isdisjoint(self._misspelled.values())
+        if self._is_graphml and table.kind == "routes":
+            is_strict = not has_lenient_nodes
+        elif extends_ours and table.kind == "nodes" and "ip_address" not in self.headers:  # It may name cables.
+            is_strict |= any(_OTHER_END.search(normalized(header)) for header in self._list_unused())
+        self.is_lenient = not (is_strict if options.strict is None else options.strict)
+        self.completes_rows = self.is_lenient or (self._is_graphml and table.kind == "nodes" and not options.strict)
+        """The value of `Record.is_lenient`. GraphML may always lack addresses and repeat names."""
+        if table.kind == "nodes":
             self._add_fallbacks()
-        self.ignored = self._list_unused()
-        own = {*self._misspelled, *(["label"] if table.is_graphml else [])}
-        is_foreign = table.is_foreign or any(not column_of(table.kind, name) for name in table.samples.keys() - own)
-        is_foreign |= "name" not in self.headers and self.headers.get("ip_address", "ip_address") != "ip_address"
-        may_adjust = options.strict is None and _REQUIRED.isdisjoint(self._misspelled.values())
-        self.is_lenient = options.strict is False or (may_adjust and is_foreign)
-        self.completes_nodes = self.is_lenient or (may_adjust and table.is_graphml)
-        """Whether missing names and addresses are filled in, and repeated names get a suffix."""
+            self._check_name()
 
     def _find_header(self, wanted: str) -> str | None:
         if wanted in self._table.samples:
@@ -70,46 +89,75 @@ class ColumnMapping:
         used = {*self.headers.values(), *self.labels.values(), *self.fallbacks["name"], *self.fallbacks["ip_address"]}
         return [header for header in self._table.samples if header not in used]
 
-    def _map_headers(self) -> None:
-        self.headers |= self.chosen
+    def _rank_headers(self) -> dict[str, list[str]]:
+        """Return the most likely headers for each column that the caller has not chosen."""
+        samples = self._table.samples
         ranked = defaultdict[str, dict[int, list[str]]](dict)
-        for header in self._table.samples:
-            if match := recognize(self._table.kind, header):
+        for header in samples:
+            first = header.removesuffix(" (2)")
+            if match := recognize(self._table.kind, first if first in samples else header):
                 name, rank = match
                 is_free = name == "id" or header not in self.chosen.values()
-                if is_free and name not in {*self.chosen, *self._disabled} and self._is_plausible(name, header):
+                if is_free and name not in {*self.chosen, *self._disabled}:
                     ranked[name].setdefault(rank, []).append(header)
-        for name, by_rank in ranked.items():
-            self._choose(name, by_rank[min(by_rank)])
+        return {name: by_rank[min(by_rank)] for name, by_rank in ranked.items()}
+
+    def _has_own_headers(self, *, has_keys: bool) -> bool:
+        """Return whether the required columns are spelled as in an export, or at least half of the headers are ours."""
+        headers = self._table.samples.keys() - self._misspelled.keys()
+        if not has_keys:
+            return not self._is_graphml and headers <= COLUMNS[self._table.kind].keys()
+        has_address_synonym = "ip_address" in self.candidates.keys() - self._own
+        is_exact = headers >= {*ENDS} or headers >= {"name", "ip_address"}
+        return is_exact or 2 * len(self._own) >= len(headers) + has_address_synonym
 
     def _is_plausible(self, name: str, header: str) -> bool:
-        table = self._table
-        values = table.samples[header]
+        values = self._table.samples[header]
         if name == "labels":  # Neo4j and others have a column of this name with another meaning.
-            return header == "labels" and header not in self.labels.values() and self._has_own_headers()
+            if self.is_export:  # In an export, a damaged cell is an error.
+                has_labels = not values or any(str(value).startswith("{") for value in values)
+            else:
+                has_labels = self._is_ours and bool(values) and all(map(is_labels, values))
+            return has_labels and header not in self.labels.values()
         if name == "direction":
             return any(str(value).lower() in DIRECTIONS for value in values)
-        if table.is_graphml:  # Other programs write attributes such as `Version` with other meanings.
-            return (header == name != "id") or (name in ("name", "ip_address") and name not in table.samples)
-        return True
-
-    def _has_own_headers(self) -> bool:
-        table = self._table
-        others = table.samples.keys() - COLUMNS[table.kind].keys()
-        if table.is_graphml:
-            return "ip_address" in table.samples and others <= {"label"}
-        return not others and not table.is_foreign
+        if self._is_graphml:  # Other programs write attributes such as `Version` with other meanings.
+            return header == name != "id" or (name in self.guessed and name in {"ip_address", *self._own} & _REQUIRED)
+        return name in {"id", *self._own} or not self._own >= {"name", "ip_address"}
 
     def _choose(self, name: str, headers: list[str]) -> None:
         filled = [header for header in headers if self._table.samples[header]] or headers
-        if len(filled) > 1 and (self._table.samples[filled[0]] or column_of(self._table.kind, filled[0])):
+        if len(filled) <= 1 or not (self._table.samples[filled[0]] or name in self._own):
+            self.headers.update((name, header) for header in filled[:1])
+        elif not (self._is_ours and name in self.guessed):
             count = "several" if filled[2:] else "two"
+            cause = f"the file has {count} columns for {name}: {list_examples(filled, _MAX_LISTED)}"
+            raise unreadable(self._source, f"{cause}; choose one with --column {name}=HEADER")
+
+    def _check_name(self) -> None:
+        """Ask for the name if the rows may describe something else than the node that a header like `Host` names."""
+        samples = self._table.samples
+        declares_nodes = self._table.layout not in (Layout.PLAIN, Layout.INVENTORY)
+        if declares_nodes or "name" in {*self._own, *self.chosen, *self._disabled}:
+            return
+        name = self.headers.get("name", "")
+        is_weak = normalized(name) in COMMON_VALUES
+        others = [header for header in samples if header not in self.headers.values()]
+        patterns = (_OTHER_SUBJECT, _OTHER_END) if is_weak or not name else (_OTHER_SUBJECT,)
+        rivals = [header for header in others if any(pattern.search(normalized(header)) for pattern in patterns)]
+        if is_weak and not (normalized(name) == "label" and "id" in self.headers):  # Gephi's nodes are `Id,Label`.
+            unused = self._list_unused()
+            repeats = len({*map(str, samples[name])}) < len(samples[name])
+            before = {*takewhile(name.__ne__, samples)}
+            rivals += [header for header in unused if repeats or (header in before and _has_names(samples[header]))]
+            if unused or repeats:
+                self.guessed |= self.headers.keys() - self.chosen.keys()
+        if rivals:
             raise unreadable(
                 self._source,
-                f"the file has {count} columns for {name}: {list_examples(filled, _MAX_LISTED)}; choose one with "
-                f"--column {name}=HEADER",
+                f"the headers {list_examples([*filter(None, [name, rivals[0]])])} leave open what a row describes; "
+                "pass --column name=HEADER for nodes, or --column source=HEADER --column target=HEADER for routes",
             )
-        self.headers[name] = filled[0]
 
     def _guess_address(self) -> None:
         """Recognize a header such as `public_ip` or `Address` if most of its values are addresses."""
@@ -120,11 +168,12 @@ class ColumnMapping:
             header
             for header in unused
             if _MAYBE_ADDRESS.search(normalized(header)) and not _OTHER_ADDRESS.search(normalized(header))
-            if has_addresses(self._table.samples[header])
-        ] or [*filter(self._has_hosts, unused)]
+            if not _SECOND_ADDRESS.search(normalized(header)) and has_addresses(self._table.samples[header])
+        ] or [header for header in unused if self._has_hosts(header) and not self._is_graphml]
         if headers:
+            self.guessed.add("ip_address")
             self._choose("ip_address", headers)
-        elif self._table.is_keyed and "name" not in self.chosen and self._has_hosts(self.headers.get("name", "")):
+        elif self._table.layout is Layout.KEYED and any(map(self._has_hosts, self.candidates.get("name", ()))):
             self.headers["ip_address"] = self.headers.pop("name")  # The key is the name, as in Nornir's inventory.
 
     def _has_hosts(self, header: str) -> bool:
@@ -132,9 +181,9 @@ class ColumnMapping:
 
     def _add_fallbacks(self) -> None:
         unused = self._list_unused()
-        if "name" not in self._disabled:
+        if "name" not in self._disabled and (self._is_graphml or self.is_lenient or not self._is_ours):
             self.fallbacks["name"] = [header for header in unused if normalized(header) == "label"]
-        if "ip_address" not in {*self.chosen, *self._disabled}:
+        if "ip_address" not in {*self.chosen, *self._disabled} and not (self._is_ours and "ip_address" in self._own):
             matches = [(match, header) for header in unused if (match := recognize("nodes", header))]
             headers = [header for (name, _), header in sorted(matches) if name == "ip_address"]
             # The id of a NetJSON node is usually its main address.
@@ -159,9 +208,16 @@ class ColumnMapping:
             f"unknown column {quoted(header)} is ignored; the nearest known column is {name!r}"
             for header, name in [*self._misspelled.items()][:_MAX_LISTED]
         ]
-        silent = {*self._misspelled, *(("label", "id", "key") if self._table.is_graphml else ())}
-        if ignored := [header for header in self.ignored if header not in silent]:
-            noun = "attributes" if self._table.is_graphml else "columns"
+        silent = {*self._misspelled, *(("label", "id", "key") if self._is_graphml else ())}
+        if ignored := [header for header in self._list_unused() if header not in silent]:
+            noun = "attributes" if self._is_graphml else "columns"
             remedy = "; to store one, pass --label KEY=HEADER or --column NAME=HEADER" * (self._table.kind == "nodes")
             warnings.append(f"these {noun} are ignored: {list_examples(ignored, _MAX_LISTED)}{remedy}")
+            is_nested = any(isinstance(cell, (dict, list)) for cells in self._table.samples.values() for cell in cells)
+            if remedy and "ip_address" not in self.headers and (is_nested or self._table.layout is Layout.INVENTORY):
+                warnings[-1] += f"; to read nested values, {CONVERT}"
         return warnings
+
+
+def _has_names(values: list[object]) -> bool:
+    return 0 < len(values) == len({value for value in values if isinstance(value, str) and not value.isdecimal()})

@@ -18,6 +18,7 @@ from mesh_storage.tables.labels import check_labels
 from mesh_storage.topology.records import Kind
 
 SINGULAR = {"meshes": "mesh", "nodes": "node", "routes": "route"}
+DIRECTIONS = {"undirected": True, "mutual": True, "bidirectional": True, "directed": False}
 _FLAGS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1", "1.0", "wahr", "vrai", "verdadero"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0", "0.0", "falsch", "faux", "falso"), False),
@@ -63,7 +64,8 @@ class Column(NamedTuple):
                 value = str(value)
             return self.check(as_status(value) if self.name == "status" and isinstance(value, str) else value)
         if self.kind is bool:
-            if (flag := _FLAGS.get(str(value).strip().lower())) is None:
+            word = str(value).strip().lower()
+            if (flag := _FLAGS.get(word, DIRECTIONS.get(word) if self.name == "bidirectional" else None)) is None:
                 raise InvalidInputError(f"{quoted(value)} is neither true nor false")
             return flag
         number = self.parse_number(value, decimal_mark)
@@ -147,6 +149,15 @@ def _parse_labels(value: Any) -> dict[str, str]:
     except (ValueError, RecursionError):
         raise InvalidInputError('the labels must be a JSON object, such as {"site": "ams"}') from None
     return {} if labels is None else check_labels("labels", labels)
+
+
+def is_labels(value: Any) -> bool:
+    """Return whether a cell has labels as an export writes them."""
+    try:
+        _parse_labels(value)
+    except InvalidInputError:
+        return False
+    return True
 
 
 _LABELS = Column("labels", "mesh_labels", dict, None, is_required=False, is_nullable=False, check=_parse_labels)

@@ -6,20 +6,21 @@ import csv
 import io
 import json
 import re
-from collections.abc import Generator, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from mesh_storage.topology import grids
-from mesh_storage.topology.columns import COLUMNS, Column
-from mesh_storage.topology.records import Kind, Record, Topology, unreadable
+from mesh_storage.topology.columns import COLUMNS, Column, column_of
+from mesh_storage.topology.records import CONVERT_TEXT, Kind, Record, Topology, unreadable
 from mesh_storage.topology.tables import EMPTY, Options, Table
 
 _DELIMITERS = ",;\t|"
 _SEPARATOR_LINE = re.compile(r'"?sep=([^\r\n" ])"?[,;\t]*\s*', re.IGNORECASE)
 _MAX_HEADER_LENGTH = 20_000
 _COMMENT = re.compile(r"\ufeff?(sep=.?$|# |```$)", re.IGNORECASE)
+_YAML_OR_INI = re.compile(r"\s*(\[[\w:. -]+\]|---|[\w.-]+:|- \w+: .*|\S+ +ansible_\w+=.*)\s*(#.*)?$")
 _NULL = "\\N"
 _FORMULA_STARTS = ("=", "+", "-", "@", "\uff1d", "\uff0b", "\uff0d", "\uff20")
 _INNER_FORMULA = r"""(?<=[;\t\r\n]){}(?=['" ]*[=+@-])"""
@@ -30,15 +31,9 @@ _ESCAPED = re.compile(_INNER_FORMULA.format("'"))
 
 def read(text: str, file: Topology, options: Options) -> Table:
     """Return the nodes or the routes of a CSV file."""
-    length = len(text)
     lines = io.StringIO(text, newline="")
     header = _find_header(file, [line[:_MAX_HEADER_LENGTH] for line in islice(lines, grids.HEADER_LINES)], options)
-
-    def read_lines() -> Iterator[grids.Line]:
-        with _long_cells(length):
-            yield from _read_lines(file.source, lines, header)
-
-    return grids.build_table(file.source, header, read_lines, options)
+    return grids.build_table(file.source, header, lambda: _read_lines(file.source, lines, header), options)
 
 
 def _find_header(file: Topology, lines: list[str], options: Options) -> grids.Header:
@@ -54,6 +49,9 @@ def _find_header(file: Topology, lines: list[str], options: Options) -> grids.He
                     found.append(candidate)
                     starts.append(skipped)
     header = grids.choose_header(found, lambda delimiter: [*_split_lines(lines, delimiter)][bool(declared) :])
+    is_table = header and (any(header.cells[1:]) or column_of("nodes", header.cells[0]))
+    if not is_table and any(map(_YAML_OR_INI.match, lines)):
+        raise unreadable(file.source, CONVERT_TEXT)
     if header is None:
         raise grids.missing_header(file.source, is_empty=not any(map(str.strip, lines[bool(declared) :])))
     above = [re.split(f'[{_DELIMITERS}"]', line) for line in lines[: starts[found.index(header)]]]
@@ -73,6 +71,8 @@ def _split_lines(lines: list[str], delimiter: str) -> Iterator[grids.Line]:
 
 def _read_lines(source: str, lines: io.StringIO, header: grids.Header) -> Iterator[grids.Line]:
     """Yield each row below the header with the number of its first line."""
+    # The csv module has a process-wide limit on the length of a cell.
+    previous_limit = csv.field_size_limit(max(lines.seek(0, io.SEEK_END), csv.field_size_limit()))
     lines.seek(0)
     reader = csv.reader(
         islice(lines, header.line, None), delimiter=header.delimiter, skipinitialspace=True, strict=True
@@ -81,31 +81,24 @@ def _read_lines(source: str, lines: io.StringIO, header: grids.Header) -> Iterat
     try:
         for cells in reader:
             if cells and (any(cells[1:]) or not _COMMENT.match(cells[0])):
-                yield line, [*map(_value, cells)]
+                yield line, [*map(parse_cell, cells)]
             line = header.line + reader.line_num + 1
     except csv.Error as error:
         raise unreadable(
             source, f"the row in line {line} has a misplaced or unclosed quotation mark ({error})"
         ) from None
-
-
-@contextmanager
-def _long_cells(length: int) -> Generator[None]:
-    """Raise the process-wide limit of the csv module on the length of a cell."""
-    previous = csv.field_size_limit(max(length, csv.field_size_limit()))
-    try:
-        yield
     finally:
-        csv.field_size_limit(previous)
+        csv.field_size_limit(previous_limit)
 
 
 def _needs_apostrophe(text: str) -> bool:
-    """Return whether a spreadsheet would evaluate a string, or `_value` would change it."""
+    """Return whether a spreadsheet would evaluate a string, or `parse_cell` would change it."""
     text = text.lstrip("'")
     return text in ("", _NULL) or text.startswith(_FORMULA_STARTS) or text != text.strip()
 
 
-def _value(cell: str) -> Any:
+def parse_cell(cell: str) -> Any:
+    """Return the value of a cell, without the apostrophes that an export adds."""
     if "'" in cell:
         cell = _ESCAPED.sub("", cell)
     if cell.startswith("'") and _needs_apostrophe(cell):

@@ -15,7 +15,7 @@ from mesh_storage.tables.labels import check_keys
 from mesh_storage.topology import csv_format, graphml_reader, json_format, xlsx_format
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.limits import SizeBudget
-from mesh_storage.topology.records import Topology, raise_problems, unreadable
+from mesh_storage.topology.records import CONVERT_TEXT, Topology, raise_problems, unreadable
 from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options, Table
 from mesh_storage.topology.text_encoding import decode
@@ -98,9 +98,11 @@ def _check_options(options: Options) -> None:
 def _read_tables(path: str, file: Topology, options: Options, budget: SizeBudget) -> Iterator[tuple[str, Table]]:
     suffix = Path(path).suffix.lower()
     file_format = options.format or ("xlsx" if suffix in (".xlsx", ".xlsm") else _FORMATS.get(suffix))
+    if file_format is None and suffix in (".yml", ".yaml", ".ini", ".cfg", ".toml"):
+        raise unreadable(file.source, CONVERT_TEXT)
     if file_format is None:
         remedy = "pass --format, or use a file whose name ends in .xlsx, .csv, .json or .graphml"
-        raise InvalidInputError(f"the format of {file.source} is unknown; {remedy}", field="path")
+        raise InvalidInputError(f"the format of {file.source} is unknown; {remedy}; {CONVERT_TEXT}", field="path")
     chunks = _read_chunks(path, file.source, file_format, budget)
     if file_format == "xlsx":
         return xlsx_format.read(b"".join(chunks), file, options, budget)

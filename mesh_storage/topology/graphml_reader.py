@@ -16,7 +16,7 @@ from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.graphml_writer import MESHES, NULLS
 from mesh_storage.topology.limits import check_value_count
 from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
-from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
+from mesh_storage.topology.tables import Layout, Options, Row, Table, drain, sample_columns
 
 _MAX_DEPTH = 200
 _FLAGS = {"true": True, "1": True, "false": False, "0": False}
@@ -43,10 +43,8 @@ def read(chunks: Iterable[bytes], file: Topology) -> Iterator[Table]:
         yield from json_format.read(str(graph.meshes), file, Options())
     if graph.frame_count:
         file.warnings.append(f"group frames are not imported as nodes ({graph.frame_count:,})")
-    samples = {kind: sample_columns(rows) for kind, rows in graph.rows.items()}
-    is_foreign = graph.meshes is None and not {"name"} <= samples["nodes"].keys() <= COLUMNS["nodes"].keys()
     for kind, rows in graph.rows.items():
-        yield Table(kind, samples[kind], drain(rows), is_foreign=is_foreign, is_graph=True, is_graphml=True)
+        yield Table(kind, sample_columns(rows), drain(rows), layout=Layout.GRAPHML)
 
 
 class _GraphParser:

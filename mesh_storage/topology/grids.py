@@ -9,9 +9,9 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology.addresses import is_word, parse_address
-from mesh_storage.topology.columns import column_of, decimal_mark_of, normalized, quoted
-from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
+from mesh_storage.topology.addresses import parse_address
+from mesh_storage.topology.columns import column_of, decimal_mark_of, normalized
+from mesh_storage.topology.records import ENDS, KINDS, Kind, Problem, Topology, unreadable
 from mesh_storage.topology.synonyms import COMMON_VALUES, ROLES, recognize
 from mesh_storage.topology.tables import EMPTY, Options, Row, Table, is_blank, sample_columns
 
@@ -19,8 +19,7 @@ HEADER_LINES = 50
 """The number of lines that are searched for the header."""
 Line = tuple[int, list[Any]]
 _DATA = re.compile(r"\s*(\d|STATUS_|\\N)")
-_ADDRESS_HEADER = re.compile(r"([a-z]+[ _])?(ip(v[46])?|(ip)?add?r(esse?)?)", re.IGNORECASE)
-_JOINED = "if files were joined, pass them to the import as separate files"
+JOINED = "if files were joined, pass them to the import as separate files"
 
 
 class Header(NamedTuple):
@@ -50,7 +49,11 @@ def parse_header(line: int, cells: list[Any], options: Options, delimiter: str =
     }
     routes = {*chosen, *(_find_column("routes", text[:100]) for text in texts)} - {None}
     nodes = {*chosen, *(_find_column("nodes", text[:100]) for text in texts)} - {None}
-    if {"source", "target"} <= routes and not {"name", "ip_address"} <= nodes:
+    own = {*chosen, *(column.name for text in texts for kind in KINDS if (column := column_of(kind, text[:100])))}
+    # Our names outrank synonyms: `name,port,from,to` lists nodes, and `source,target,host,ip` lists routes.
+    has_nodes = {"name", "ip_address"} <= (own if {*ENDS} <= own else nodes)
+    has_nodes |= "name" in own and own.isdisjoint(ENDS) and not own.isdisjoint({"port", "platform", "version"})
+    if {*ENDS} <= routes and not has_nodes:
         return Header(len(routes), line, "routes", texts, delimiter)
     # An id next to one end of a link belongs to an edge list whose other end was not recognized.
     if nodes & {"name", "ip_address"} or ("id" in nodes and routes.isdisjoint({"source", "target"})):
@@ -111,7 +114,7 @@ def check_title(file: Topology, header: Header, lines: list[Line], options: Opti
     filled = {number: cells for number, cells in lines if not all(map(is_blank, cells))}
     for number, cells in filled.items():
         if any(map(parse_address, cells)) or (number + 1 in filled and _is_header(cells, header, options)):
-            cause = f"line {number} starts a table above the header in line {header.line}; {_JOINED}"
+            cause = f"line {number} starts a table above the header in line {header.line}; {JOINED}"
             raise unreadable(file.source, cause)
     if filled:
         file.warnings.append(f"the text above the header in line {header.line} is ignored")
@@ -133,16 +136,6 @@ def _is_header(cells: list[Any], actual: Header, options: Options) -> bool:
     return header.known > 1 or not words.isdisjoint({"name", "nodename", "hostname", "devicename", "ipaddress"})
 
 
-def _renames_addresses(row: Row, previous: Row) -> bool:
-    """Return whether a row interrupts a column of IP addresses with a header such as `Addr`."""
-    texts = [cell for cell in row.cells.values() if isinstance(cell, str)]
-    if any(map(_DATA.match, texts)) or not any(map(_ADDRESS_HEADER.fullmatch, texts)):
-        return False
-    # A node whose address is its name has the same word twice.
-    words = [name for name, cell in row.cells.items() if is_word(cell) and texts.count(cell) == 1]
-    return any(parse_address(previous.cells[name]) for name in words)
-
-
 def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[Line]], options: Options) -> Table:
     """Return the table below a header. `read_lines` is called twice, so that the rows need not stay in memory."""
     if {"name", "ipaddress", "source", "target"} <= {*map(normalized, header.cells)} and "name" not in options.columns:
@@ -151,19 +144,15 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
             f"line {header.line} has the columns of both nodes (name, ip_address) and routes (source, target); use a "
             "separate file for each, or pass --column name=name to read the nodes",
         )
-    names = _name_columns(source, header, options)
+    names = _name_columns(header)
     numeric = [name for name in names.values() if (column := column_of(header.kind, name)) and column.is_numeric]
     marks: set[str | None] = set()
 
     def scan_rows() -> Iterator[Row | Problem]:
-        previous: Row | None = None
         for row in _read_rows(header, names, read_lines()):
             if isinstance(row, Row):
-                if _is_header([*row.cells.values()], header, options) or (
-                    previous and _renames_addresses(row, previous)
-                ):
-                    raise unreadable(source, f"{row.location} is a second header with other columns; {_JOINED}")
-                previous = row
+                if _is_header([*row.cells.values()], header, options):
+                    raise unreadable(source, f"{row.location} is a second header with other columns; {JOINED}")
                 marks.update(decimal_mark_of(cell) for name in numeric if isinstance(cell := row.cells[name], str))
             yield row
 
@@ -174,21 +163,14 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
     return Table(header.kind, samples, _read_rows(header, names, read_lines()), mark)
 
 
-def _name_columns(source: str, header: Header, options: Options) -> dict[int, str]:
+def _name_columns(header: Header) -> dict[int, str]:
     """Return a unique header for each position that has one."""
     names: dict[int, str] = {}
     counts = Counter[str]()
     for position, cell in enumerate(header.cells):
-        if not cell:
-            continue
-        counts[cell] += 1
-        names[position] = cell if counts[cell] == 1 else f"{cell} ({counts[cell]})"
-        if counts[cell] > 1 and (name := _find_column(header.kind, cell)) and name not in options.columns:
-            raise unreadable(
-                source,
-                f"the header in line {header.line} has two columns for {name}; choose one with "
-                f"--column {name}={quoted(cell)} or --column {name}={quoted(names[position])}",
-            )
+        if cell:
+            counts[cell] += 1
+            names[position] = cell if counts[cell] == 1 else f"{cell} ({counts[cell]})"
     return names
 
 
@@ -202,7 +184,7 @@ def _read_rows(header: Header, names: dict[int, str], lines: Iterable[Line]) -> 
             message = (
                 f"the row has more cells than the header; put a value that contains {header.delimiter!r} in quotes"
             )
-            yield Problem(f"line {number}", str(width + 1), f"{message}, or {_JOINED}")
+            yield Problem(f"line {number}", str(width + 1), f"{message}, or {JOINED}")
         elif any(cell is not EMPTY for cell in cells) and any(
             normalized(str(cells[position])) != word for position, word in words.items()
         ):

@@ -16,15 +16,22 @@ from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.topology.addresses import drop_prefix_length
+from mesh_storage.topology.addresses import choose_address, drop_prefix_length
 from mesh_storage.topology.columns import ATTRIBUTES, count_rows, list_examples, quoted
-from mesh_storage.topology.records import KINDS, Kind, Problem, Record, RowChange, Topology
+from mesh_storage.topology.records import ALL_SKIPPED, KINDS, Kind, Problem, Record, RowChange, Topology
 from mesh_storage.topology.repeated_names import find_siblings, match_suffixes
 from mesh_storage.topology.route_matching import pair_routes
 
 CHUNK_SIZE = 2000
 Values = dict[str, Any]
+_Link = tuple[str, str, Record]
+"""The ids of a route's source and target, and its record."""
 _ANY_MESH = object()
+_NAME_AS_ADDRESS = "a new node gets its name as the address, unless you pass --column ip_address=HEADER"
+_SHARED_NAME = "new nodes share a name with nodes of other meshes: {}; use their ids for heartbeats and messages"
+_IN_A_MESH = "names match existing nodes of a mesh: {}; pass --mesh to import the file as a separate mesh"
+_ALSO_IN_A_MESH = "names match the node without a mesh, but also exist in a mesh: {}; pass --mesh to choose the mesh"
+_OTHER_NAME = "nodes are stored under another of their attributes: {}; choose the name with --column name=HEADER"
 _PREVIEW_ROWS = 10
 """The number of added rows, and of changed rows, that the preview shows for each table."""
 
@@ -36,16 +43,6 @@ class Update(NamedTuple):
     values: Values
     labels: dict[str, str | None] | None
     """The labels to set. None removes a label."""
-
-
-class _Link(NamedTuple):
-    source_id: str
-    target_id: str
-    record: Record
-
-    def build_values(self) -> Values:
-        values = {name: value for name, value in self.record.values.items() if name in ATTRIBUTES["routes"]}
-        return {**values, "source_node_id": self.source_id, "target_node_id": self.target_id}
 
 
 def merge_labels(labels: dict[str, str], changes: dict[str, str | None] | None) -> dict[str, str]:
@@ -79,7 +76,8 @@ class ImportPlan:
         self._rejected_nodes = {*rejected_nodes}
         self.changes = {kind: Changes() for kind in KINDS}
         self.problems: list[Problem] = []
-        self.warnings: list[str] = []
+        self._notes = defaultdict[str, list[str]](list)
+        """The names that each warning lists."""
         self.preview: list[RowChange] = []
         self._unknown_ends: list[str] = []
         self._names: dict[str, str] = {}
@@ -101,9 +99,10 @@ class ImportPlan:
         siblings = self._read_siblings()
         self._read_nodes(chain.from_iterable(siblings.values()))
         self._renamed = match_suffixes(topology.nodes, siblings, self._find_stored_address)
-        self._warn_about_addresses()
+        self._match_other_names()
         self._plan_nodes()
         self._plan_routes()
+        self.warnings = [text.format(list_examples(names)) for text, names in self._notes.items() if names]
 
     def _plan_meshes(self) -> None:
         topology = self._topology
@@ -133,7 +132,7 @@ class ImportPlan:
     def _read_nodes(self, siblings: Iterable[str]) -> None:
         topology = self._topology
         names = {record.values["name"] for record in topology.nodes}
-        names.update(siblings)
+        names.update(siblings, filter(None, ((node.alternatives or {}).get("name") for node in topology.nodes)))
         names.update(record.values[end] for record in topology.routes for end in ("source", "target"))
         for part in chunks(names):
             for node in self._uow.nodes.list(is_among(Node.name, part)):
@@ -149,8 +148,19 @@ class ImportPlan:
         matches = self._matches(name, self._mesh_of(record.values.get("mesh", _ANY_MESH)))
         return matches[0]["ip_address"] if matches else None
 
-    def _final_name(self, mesh: str | None, name: str) -> str:
-        return self._renamed.get((mesh, name), name)
+    def _match_other_names(self) -> None:
+        taken = {node.values["name"] for node in self._topology.nodes}
+        for node in self._topology.nodes:
+            name = node.values["name"]
+            other = (node.alternatives or {}).get("name", name)
+            if (
+                other not in taken
+                and self._find_stored_address(node, other)
+                and not self._find_stored_address(node, name)
+            ):
+                taken.add(other)
+                self._renamed[node.values.get("mesh"), name] = other
+                self._notes[_OTHER_NAME].append(other)
 
     def _apply_labels(self, record: Record, values: Values, matches: list[Values]) -> None:
         if record.labels:
@@ -162,13 +172,11 @@ class ImportPlan:
     def _plan_nodes(self) -> None:
         topology = self._topology
         seen = dict[str, Record]()
-        repeated = list[str]()
-        preferred = list[str]()
-        in_a_mesh = list[str]()
+        names = [node.values["name"] for node in topology.nodes if node.is_lenient and "ip_address" not in node.values]
+        self._notes[f"the file has no address for {count_rows(len(names), 'nodes')}: {{}}; {_NAME_AS_ADDRESS}"] = names
         for record in topology.nodes:
             values = dict(record.values)
-            values["name"] = self._final_name(values.get("mesh"), values["name"])
-            name = values["name"]
+            name = values["name"] = self._renamed.get((values.get("mesh"), values["name"]), values["name"])
             mesh = self._mesh_of(values.pop("mesh", _ANY_MESH))
             matches = self._matches(name, mesh)
             self._apply_labels(record, values, matches)
@@ -180,46 +188,25 @@ class ImportPlan:
             elif matches:
                 seen[matches[0]["id"]] = record
                 self._in_file[record.values["name"]].append(matches[0])
-                self._compare("nodes", matches[0], values)
+                self._compare("nodes", matches[0], self._drop_guesses(record, matches[0], values))
                 if mesh is _ANY_MESH and matches[0]["mesh_id"] is not None:
-                    in_a_mesh.append(name)
+                    self._notes[_IN_A_MESH].append(name)
                 elif mesh is _ANY_MESH and len(self._nodes[name]) > 1:
-                    preferred.append(name)
+                    self._notes[_ALSO_IN_A_MESH].append(name)
             elif "ip_address" not in values and not (record.is_lenient or topology.address_defaults_to_name):
                 remedy = "pass --column ip_address=HEADER, or --lenient to use the name"
                 self._problem(record, "ip_address", f"a value is required for a new node; {remedy}")
                 self._rejected_nodes.add(name)
             else:
                 if self._nodes.get(name):
-                    repeated.append(name)
+                    self._notes[_SHARED_NAME].append(name)
                 mesh_id = None if mesh is _ANY_MESH else self._mesh_ids[mesh]
                 added = self._add("nodes", {"ip_address": drop_prefix_length(name), **values, "mesh_id": mesh_id})
                 self._nodes[name][mesh_id] = added
                 seen[added["id"]] = record
                 self._in_file[record.values["name"]].append(added)
-        self._warn(
-            repeated, "new nodes share a name with nodes of other meshes", "use their ids for heartbeats and messages"
-        )
-        self._warn(
-            preferred, "names match the node without a mesh, but also exist in a mesh", "pass --mesh to choose the mesh"
-        )
-        if any(node["mesh_id"] is None for node in self.changes["nodes"].added):
-            self._warn(
-                in_a_mesh, "names match existing nodes of a mesh", "pass --mesh to import the file as a separate mesh"
-            )
-
-    def _warn_about_addresses(self) -> None:
-        names = [
-            node.values["name"] for node in self._topology.nodes if node.is_lenient and "ip_address" not in node.values
-        ]
-        problem = f"the file has no address for {count_rows(len(names), 'nodes')}"
-        self._warn(
-            names, problem, "a new node gets its name as the address, unless you pass --column ip_address=HEADER"
-        )
-
-    def _warn(self, names: list[str], problem: str, remedy: str) -> None:
-        if names:
-            self.warnings.append(f"{problem}: {list_examples(names)}; {remedy}")
+        if all(node["mesh_id"] for node in self.changes["nodes"].added):
+            self._notes.pop(_IN_A_MESH, None)
 
     def _mesh_of(self, in_file: Any) -> Any:
         return in_file if self._mesh is None else self._mesh
@@ -234,7 +221,7 @@ class ImportPlan:
     def _end_id(self, record: Record, end: str) -> str | None:
         name = record.values[end]
         mesh = self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
-        name = self._final_name(record.values.get(f"{end}_mesh"), name)
+        name = self._renamed.get((record.values.get(f"{end}_mesh"), name), name)
         matches = (self._in_file.get(record.values[end]) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if not matches and self._create_nodes and (mesh is _ANY_MESH or mesh in self._mesh_ids):
             mesh_id = self._mesh_ids.get(mesh)
@@ -250,7 +237,9 @@ class ImportPlan:
         elif name not in self._rejected_nodes:
             place = f" in mesh {quoted(mesh)}" if isinstance(mesh, str) else ""
             self._problem(
-                record, end, f"there is no node {quoted(name)}{place}; import the node first, or pass --lenient"
+                record,
+                end,
+                f"there is no node {quoted(name)}{place}; import it first, or pass --create-nodes or --lenient",
             )
         return None
 
@@ -266,13 +255,12 @@ class ImportPlan:
             elif source == target:
                 self._problem(record, "target", "the route leads from a node to itself")
             else:
-                wanted[tuple(sorted((source, target)))].append(_Link(source, target, record))
+                wanted[tuple(sorted((source, target)))].append((source, target, record))
         problem = f"skipped {count_rows(skipped, 'routes')} to undeclared nodes"
-        self._warn(
-            [*dict.fromkeys(self._unknown_ends)],
-            problem,
-            "pass the file of the nodes to the same import, or add --create-nodes",
-        )
+        remedy = "pass the file of the nodes to the same import, or add --create-nodes"
+        self._notes[f"{problem}: {{}}; {remedy}"] = [*dict.fromkeys(self._unknown_ends)]
+        if self._unknown_ends and not (wanted or self._topology.nodes):
+            self.problems.append(ALL_SKIPPED)
         return wanted
 
     def _plan_routes(self) -> None:
@@ -282,13 +270,18 @@ class ImportPlan:
         for pairs in chunks([*wanted]):
             stored = self._read_routes([pair for pair in pairs if self._stored_ids.issuperset(pair)])
             for pair in pairs:
-                routes = [link.build_values() for link in wanted.pop(pair)]
-                for values, match in pair_routes(routes, stored.get(pair, [])):
+                links = wanted.pop(pair)
+                routes = [
+                    {name: value for name, value in record.values.items() if name in ATTRIBUTES["routes"]}
+                    | {"source_node_id": source, "target_node_id": target}
+                    for source, target, record in links
+                ]
+                for (*_, record), (values, match) in zip(links, pair_routes(routes, stored.get(pair, [])), strict=True):
                     if match is None:
                         self._add("routes", values)
                     else:
                         del values["source_node_id"], values["target_node_id"]
-                        self._compare("routes", match, values)
+                        self._compare("routes", match, self._drop_guesses(record, match, values))
 
     def _read_routes(self, pairs: list[tuple[str, str]]) -> dict[tuple[str, ...], list[Values]]:
         """Return the stored routes between the pairs of nodes, in both directions."""
@@ -308,6 +301,20 @@ class ImportPlan:
             shown = {name: values[name] for name in (*ATTRIBUTES[kind], "labels") if name in values and name != "name"}
             self.preview.append(RowChange(kind, self._describe(row), None, shown))
         return row
+
+    def _drop_guesses(self, record: Record, stored: Values, values: Values) -> Values:
+        """Return the values that may change a stored row."""
+        cell = (record.alternatives or {}).get("ip_address")
+        if cell and stored["ip_address"] == cell and values.get("ip_address") == choose_address(cell):
+            del values["ip_address"]
+        guesses = record.guesses or {}
+        for name, guess in guesses.items():
+            if name in values and values[name] == guess != stored[name]:
+                del values[name]
+                flag = f"--column {'name' if 'name' in guesses else name}=HEADER"
+                warning = f"kept the stored {name} of {{}}, because the file is unclear; correct it, or pass {flag}"
+                self._notes[warning].append(self._describe(stored))
+        return values
 
     def _compare(self, kind: Kind, stored: Values, values: Values) -> None:
         changes = self.changes[kind]

@@ -87,12 +87,12 @@ def import_file(
         columns: The headers to read columns from, such as `{"name": "Asset"}`. An empty header ignores the column.
         labels: The headers to store as node labels, such as `{"site": "Site"}`.
         strict: Whether to reject missing names and addresses, repeated names and links to unknown nodes. By default,
-            they are rejected unless another tool wrote the file.
+            they are rejected if the file mostly uses our column names.
         sheet: The only sheet to read from a workbook.
         create_nodes: Whether to add a node for each undeclared end of a route, with its name as the address.
 
     Raises:
-        InvalidFileError: The file has invalid rows, so nothing was stored.
+        InvalidFileError: The file has invalid rows, or only skipped rows, so nothing was stored.
         InvalidInputError: The file is missing, too large, malformed or ambiguous. The message names the cause.
     """
     collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet))
@@ -128,7 +128,8 @@ def _import(
         if not dry_run:  # Routes have no unique key, so two concurrent imports would both add the same routes.
             uow.session.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.literal(_IMPORT_LOCK, sa.BigInteger))))
         plan = ImportPlan(uow, topology, mesh, collector.rejected_nodes, create_nodes=create_nodes)
-        raise_problems(topology.source, sorted([*problems, *plan.problems], key=_line), topology.warnings)
+        warnings = topology.warnings + plan.warnings
+        raise_problems(topology.source, sorted([*problems, *plan.problems], key=_line), warnings)
         for kind in () if dry_run else KINDS:
             _write(uow, kind, plan.changes[kind], progress)
         return plan

@@ -12,8 +12,8 @@ from typing import Any, cast
 from mesh_storage.topology.columns import list_examples, normalized
 from mesh_storage.topology.grids import parse_header
 from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_value_count
-from mesh_storage.topology.records import ENDS, KINDS, Kind, Problem, Topology, unreadable
-from mesh_storage.topology.tables import Options, Row, Table, drain, sample_columns
+from mesh_storage.topology.records import CONVERT, CONVERT_TEXT, ENDS, KINDS, Kind, Problem, Topology, unreadable
+from mesh_storage.topology.tables import Layout, Options, Row, Table, drain, sample_columns
 
 _SHAPE = 'the file must contain an object with the lists "meshes", "nodes", "routes", "links" or "devices"'
 _STRING = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')
@@ -42,9 +42,9 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     check_value_count(file.source, "JSON", sum(map(_STRING.sub("", text).count, ",[[{{")), len(text))
     document = _parse(text, file.source, options)
     del text
-    keys = _find_lists(document, file.source)
+    keys = _find_lists(document, file.source, options)
     is_foreign = any(kind != key for kind, key in keys.items())
-    is_node_link = keys.get("routes", "routes") != "routes"
+    is_node_link = keys.get("routes", "routes") != "routes" and keys["routes"].lower() in _LISTS["routes"]
     is_graph = is_node_link and "nodes" in keys
     unused = [key for key in document if key not in keys.values() and (not is_foreign or _has_objects(document[key]))]
     if unused:
@@ -52,21 +52,16 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
             f"unknown keys are ignored: {list_examples(unused, 20)}" + ("" if is_foreign else f"; {_SHAPE}")
         )
     bidirectional = document.get("directed") is not True if is_node_link else None
-    keyed = {kind for kind, key in keys.items() if isinstance(document[key], dict)}
-    rows = {kind: [*_read_rows(key, document.pop(key), bidirectional=bidirectional)] for kind, key in keys.items()}
-    for kind in keys:
-        _check_column_count(file.source, rows[kind])
+    layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
+    layouts = {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
+    rows = {
+        kind: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional)] for kind, key in keys.items()
+    }
     if is_graph:
         _resolve_positions(rows["nodes"], rows["routes"])
-    for kind in keys:
-        yield Table(
-            kind,
-            sample_columns(rows[kind]),
-            drain(rows[kind]),
-            is_foreign=is_foreign,
-            is_graph=is_graph,
-            is_keyed=kind in keyed,
-        )
+    for kind, items in rows.items():
+        _check_column_count(file.source, items)
+        yield Table(kind, sample_columns(items), drain(items), layout=layouts.get(kind, layout))
 
 
 def _check_column_count(source: str, rows: list[Row | Problem]) -> None:
@@ -81,17 +76,22 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
     try:
         document: Any = json.loads(text, parse_float=Decimal)
     except (ValueError, ArithmeticError, RecursionError) as error:
-        raise unreadable(source, f"the file is not valid JSON: {error}") from None
+        advice = "" if re.match(r"[\s\[]*{", text) else f"; {CONVERT_TEXT}"
+        raise unreadable(source, f"the file is not valid JSON: {error}{advice}") from None
     if issubclass(document.__class__, list):
-        header = parse_header(0, [*_as_object(document[0])], options) if document else None
-        return {header.kind if header else "nodes": document}
+        return {_find_kind(document, options): document}
     members = _as_object(document)
     if {"Self", "Peer"} <= members.keys():  # `tailscale status --json` lists its own device separately.
         return {"devices": [members["Self"], *_as_object(members["Peer"]).values()]}
     return _unwrap(members)
 
 
-def _find_lists(document: dict[str, Any], source: str) -> dict[Kind, str]:
+def _find_kind(items: list[Any], options: Options) -> Kind:
+    header = parse_header(0, [*_as_object(items[0])], options) if items else None
+    return header.kind if header else "nodes"
+
+
+def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict[Kind, str]:
     keys: dict[Kind, str] = {}
     spellings = {key.lower(): key for key in document}
     for kind, names in _LISTS.items():
@@ -100,9 +100,12 @@ def _find_lists(document: dict[str, Any], source: str) -> dict[Kind, str]:
                 keys.setdefault(kind, key)
             elif key == kind:
                 raise unreadable(source, _SHAPE)
-    if not keys:
-        raise unreadable(source, _SHAPE)
-    return keys
+    lists = [
+        key for key in document.keys() - {"errors"} if _has_objects(document[key]) and not _as_object(document[key])
+    ]
+    if not keys and len(lists) != 1:
+        raise unreadable(source, f"{_SHAPE}, or only one list; {CONVERT}")
+    return keys or {_find_kind(document[lists[0]], options): lists[0]}
 
 
 def _as_object(value: Any) -> dict[str, Any]:
@@ -121,7 +124,7 @@ def _unwrap(item: dict[str, Any]) -> dict[str, Any]:
     return item
 
 
-def _read_rows(key: str, items: Any, *, bidirectional: bool | None) -> Iterator[Row | Problem]:
+def _read_rows(key: str, items: Any, layout: Layout, *, bidirectional: bool | None) -> Iterator[Row | Problem]:
     """Yield the items of a list, or of an object whose keys are their ids."""
     pairs: Any = _as_object(items).items() or ((None, item) for item in items)
     for number, (item_id, item) in enumerate(pairs, 1):
@@ -129,7 +132,8 @@ def _read_rows(key: str, items: Any, *, bidirectional: bool | None) -> Iterator[
         if not issubclass(item.__class__, dict):
             yield Problem(location, "1", "the item must be an object")
             continue
-        cells = _unwrap(item)
+        has_own_keys = {*ENDS} <= item.keys() or ("name" in item and not item.keys().isdisjoint(("ip_address", "port")))
+        cells = item if has_own_keys and layout is Layout.PLAIN else _unwrap(item)
         for header, value in cells.items():
             if header != "labels" and (related := _as_object(value)):  # REST APIs nest a related object.
                 names = ("id", "name") if header in ENDS else ("address", "value", "name")

@@ -13,6 +13,8 @@ from mesh_storage.errors import InvalidInputError
 Kind: TypeAlias = Literal["meshes", "nodes", "routes"]
 KINDS: tuple[Kind, ...] = ("meshes", "nodes", "routes")
 ENDS = ("source", "target")
+CONVERT = "convert the file to a flat JSON list of nodes with a name and an ip_address, for example with jq"
+CONVERT_TEXT = f"YAML, INI and TOML cannot be imported; {CONVERT} after `yq -o json` or `ansible-inventory --list`"
 _EXAMPLES = 3
 _MAX_GROUPS = 20
 _VALUE = re.compile(r"""'[^']*'|"[^"]*"|-?\d+""")
@@ -38,6 +40,10 @@ class Record:
     """The id that another tool's table or JSON file gives the node."""
     repeated_name: str | None = None
     """The node's name in the file, if other nodes have the same name."""
+    guesses: dict[str, Any] | None = None
+    """The values that were guessed, by column name. They apply only to a new row, unless you change `values`."""
+    alternatives: dict[str, Any] | None = None
+    """Another reading of the node's `name` or `ip_address`, which applies if the node is stored that way."""
 
 
 @dataclass
@@ -84,6 +90,9 @@ class Problem:
     """The name of the column or attribute."""
     message: str
     """The reason why the value is invalid."""
+
+
+ALL_SKIPPED = Problem("all rows", "1", "every row was skipped; see the warnings, or pass --column NAME=HEADER")
 
 
 class InvalidFileError(InvalidInputError):

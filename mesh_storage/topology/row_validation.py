@@ -4,24 +4,27 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
 from mesh_storage.topology.column_mapping import ColumnMapping
 from mesh_storage.topology.columns import COLUMNS, count_rows, list_examples, quoted
-from mesh_storage.topology.records import ENDS, Kind, Problem, Record, Topology, list_locations, unreadable
+from mesh_storage.topology.records import (
+    ALL_SKIPPED,
+    ENDS,
+    KINDS,
+    Problem,
+    Record,
+    Topology,
+    list_locations,
+    unreadable,
+)
 from mesh_storage.topology.repeated_names import add_suffixes
-from mesh_storage.topology.row_conversion import RowConverter
-from mesh_storage.topology.tables import Options, Table
+from mesh_storage.topology.row_conversion import Adjustments, RowConverter
+from mesh_storage.topology.tables import Layout, Options, Table
 
 NodesById = dict[str, Record | None]
 """None marks an id that several nodes have."""
 _AMBIGUOUS_END = "attached {rows} to the first of several nodes with the same name; use ids to choose another"
-
-
-class _Links(NamedTuple):
-    source: str
-    table: Table
-    records: list[Record]
 
 
 class Collector:
@@ -36,12 +39,13 @@ class Collector:
         self._mappings: list[ColumnMapping] = []
         self._headers: dict[str, None] = {}
         self._ids = defaultdict[str, NodesById](dict)
-        self._links: list[_Links] = []
-        self._adjustments = defaultdict[tuple[Kind, str], list[str]](list)
+        self._links: list[tuple[str, Layout, list[Record]]] = []
+        self._adjustments = Adjustments(list)
 
     def add_table(self, source: str, table: Table) -> None:
         """Validate the rows of a table, and record either each row or its problems."""
-        mapping = ColumnMapping(source, table, self._options)
+        has_lenient_nodes = any(mapping.is_lenient for mapping in self._mappings[-1:])  # GraphML's edges follow them.
+        mapping = ColumnMapping(source, table, self._options, has_lenient_nodes=has_lenient_nodes)
         self._mappings.append(mapping)
         self._headers |= dict.fromkeys(table.samples)
         self.topology.warnings += mapping.list_warnings()
@@ -49,40 +53,36 @@ class Collector:
             self.topology.mappings.append(description)
         records = self._convert_rows(source, table, mapping)
         if table.kind == "routes":
-            self._links.append(_Links(source, table, records))
+            self._links.append((source, table.layout, records))
         elif table.kind == "nodes":
             self._add_nodes(records)
-            self.topology.address_defaults_to_name |= (
-                table.is_graphml and mapping.completes_nodes and source == self.topology.source
-            )
+            if table.layout is Layout.GRAPHML and source == self.topology.source:
+                self.topology.address_defaults_to_name = mapping.completes_rows
         else:
             self.topology.meshes += records
 
     def _convert_rows(self, source: str, table: Table, mapping: ColumnMapping) -> list[Record]:
-        converter = RowConverter(table, mapping)
+        converter = RowConverter(table, mapping, self._adjustments)
         place = "" if source == self.topology.source else f" of {source}"
         records: list[Record] = []
         for row in table.rows:
             if isinstance(row, Problem):
                 self.problems.append(replace(row, location=row.location + place))
                 continue
-            record, problems = converter.convert(row)
-            record.location += place
-            if table.is_graphml and self._options.keeps_extra:
+            if not (converted := converter.convert(row._replace(location=row.location + place) if place else row)):
+                continue
+            record, problems = converted
+            if table.layout is Layout.GRAPHML and self._options.keeps_extra:
                 record.extra = {name: value for name, value in row.cells.items() if name not in COLUMNS[table.kind]}
             if table.kind == "nodes" and (node_id := converter.read_id(row)) is not None:
                 _register(self._ids[source], node_id, record)
-                record.id = None if table.is_graphml else node_id
+                record.id = None if table.layout is Layout.GRAPHML else node_id
             if not problems:
                 records.append(record)
-            elif warning := converter.explain_skipping(row):
-                self._adjustments[table.kind, warning].append(record.location)
             else:
                 self.problems += [Problem(record.location, name, message) for name, message in problems.items()]
                 if table.kind == "nodes" and "name" in record.values:
                     self.rejected_nodes.add(record.values["name"])
-        for warning, locations in converter.adjustments.items():
-            self._adjustments[table.kind, warning] += [location + place for location in locations]
         return records
 
     def _add_nodes(self, records: list[Record]) -> None:
@@ -95,7 +95,10 @@ class Collector:
             if first:
                 merged.add(id(first))
                 first.id = first.id or record.id
-                first.values |= record.values
+                certain = {name: value for name, value in first.values.items() if name in (record.guesses or ())}
+                guesses = {name: value for name, value in (record.guesses or {}).items() if name not in certain}
+                first.guesses = (first.guesses or {}) | guesses
+                first.values |= record.values | certain
                 first.labels = (first.labels or {}) | (record.labels or {})
                 record.values = first.values
                 self._adjustments["nodes", "merged {rows} that an earlier file or sheet lists"].append(record.location)
@@ -113,12 +116,14 @@ class Collector:
         for ids in self._ids.values():
             for node_id, node in ids.items():
                 _register(all_ids, node_id, node)
-        for links in self._links:
-            self._add_links(links, self._ids.get(links.source, all_ids))
+        for source, layout, records in self._links:
+            self._add_links(layout, records, self._ids.get(source, all_ids))
         for (kind, warning), locations in self._adjustments.items():
             text = warning.format(rows=count_rows(len(locations), kind))
             self.topology.warnings.append(f"{text} ({list_locations(locations)})")
         self._ids.clear()
+        if self._adjustments and not (self.problems or any(getattr(self.topology, kind) for kind in KINDS)):
+            self.problems.append(ALL_SKIPPED)
 
     def _check_options_were_used(self) -> None:
         for flag, wanted, used in (
@@ -131,18 +136,19 @@ class Collector:
                     cause = f"there is no column {quoted(header)} for {flag} {name}; the headers are {headers}"
                     raise unreadable(self.topology.source, cause)
 
-    def _add_links(self, links: _Links, ids: NodesById) -> None:
-        names: set[str] = set() if links.table.is_graphml else {node.values["name"] for node in self.topology.nodes}
-        ends = {record.values[end] for record in links.records for end in ENDS}
+    def _add_links(self, layout: Layout, records: list[Record], ids: NodesById) -> None:
+        names: set[str] = set() if layout is Layout.GRAPHML else {node.values["name"] for node in self.topology.nodes}
+        is_graph = layout in (Layout.GRAPHML, Layout.NODE_LINK)
+        ends = {record.values[end] for record in records for end in ENDS}
         if len(ends & names) > len(ends & ids.keys()):  # The links use names, so an equal id is a coincidence.
             ids = {node_id: node for node_id, node in ids.items() if node_id not in names}
         repeated = {node.repeated_name for node in self.topology.nodes} - ids.keys()
-        for record in links.records:
+        for record in records:
             is_ambiguous = any(record.values[end] in repeated for end in ENDS)
             unknown = [end for end in ENDS if record.values[end] not in ids and record.values[end] not in names]
-            if unknown and links.table.is_graph and record.is_lenient:
+            if unknown and is_graph and record.is_lenient:
                 self._adjustments["routes", "skipped {rows} to undeclared nodes"].append(record.location)
-            elif unknown and links.table.is_graph:
+            elif unknown and is_graph:
                 message = f"there is no node {quoted(record.values[unknown[0]])}; declare it, or pass --lenient"
                 self.problems.append(Problem(record.location, unknown[0], message))
             elif all(self._resolve_end(record, end, ids) for end in ENDS):

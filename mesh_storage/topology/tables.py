@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any, NamedTuple, TypeVar
 
 from mesh_storage.topology.records import Kind, Problem
@@ -40,6 +41,16 @@ class Row(NamedTuple):
     """The direction that the file's structure gives a link."""
 
 
+class Layout(Enum):
+    """What the structure of a file says about a table."""
+
+    PLAIN = auto()  # A sheet or a list, which has only its headers to go by.
+    INVENTORY = auto()  # A JSON list of another tool, such as `devices`.
+    KEYED = auto()  # A JSON object, whose keys can serve as names.
+    NODE_LINK = auto()
+    GRAPHML = auto()
+
+
 @dataclass
 class Table:
     """The rows of one kind in a file."""
@@ -49,13 +60,7 @@ class Table:
     """The first values that are not blank, for each header."""
     rows: Iterable[Row | Problem]
     decimal_mark: str = "."
-    is_foreign: bool = False
-    """Whether the file's structure shows that another tool wrote it."""
-    is_graph: bool = False
-    """Whether the file declares all nodes that its links may refer to."""
-    is_graphml: bool = False
-    is_keyed: bool = False
-    """Whether the rows are the members of a JSON object, whose keys can serve as names."""
+    layout: Layout = Layout.PLAIN
 
 
 def is_blank(value: Any) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 from zipfile import ZipFile
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
-from mesh_storage.topology import grids
+from mesh_storage.topology import csv_format, grids
 from mesh_storage.topology.columns import list_examples, quoted
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import Topology, unreadable
@@ -92,4 +92,4 @@ def _convert_cell(value: Any) -> Any:
         return EMPTY
     if isinstance(value, float):
         return int(value) if value.is_integer() else value
-    return None if value == "\\N" else str(value).strip()
+    return csv_format.parse_cell(str(value))

@@ -63,6 +63,7 @@ def test_edge_list_without_nodes_names_the_option_that_creates_them(call, mesh_s
     path = tmp_path / "cables.csv"
     path.write_text("side_a_device,side_b_device\nx,y\ny,z\n")
     command = ("import", path, "--mesh", "cables", "--url", mesh_storage_url)
-    assert "--create-nodes" in call(*command)[2]
+    status, _, error = call(*command)
+    assert (status, "--create-nodes" in error) == (Exit.FAILED, True)
     answers = [call(*command, "--create-nodes", "--json")[1] for _ in range(2)]
     assert [(answer["nodes"]["added"], answer["routes"]["added"]) for answer in answers] == [(3, 2), (0, 0)]

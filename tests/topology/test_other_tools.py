@@ -61,7 +61,7 @@ def yed_line(source, target):
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        ("Name,Site,IP Address\na,x,10.0.0.1/24\nb,x,\nb,y,\n,z,\n", {"a": "10.0.0.1", "b": "b", "b (2)": "b (2)"}),
+        ("Hostname,Site,IP Address\na,x,10.0.0.1/24\nb,x,\nb,y,\n,z,\n", {"a": "10.0.0.1", "b": "b", "b (2)": "b (2)"}),
         ("name,ip_address\na,10.0.0.1/24\n", {"a": "10.0.0.1/24"}),
         ("Host,Name,IP,Status\nx,a,10.0.0.1,0\n", {"a": "10.0.0.1"}),
         ("ip,hostname,device\n10.0.0.1,,x\n", {"10.0.0.1": "10.0.0.1"}),
@@ -96,7 +96,7 @@ def test_import_finds_names_and_addresses(load, mesh_storage, content, expected)
 @pytest.mark.parametrize(
     ("contents", "expected"),
     [
-        (["Source,Target,Type\n1,2,Undirected\n1,3,Directed\n", "Id,Label\n1,a\n2,b\n"], ("a", "b", True)),
+        (["Source,Target,Type,Id,Weight\n1,2,Undirected\n1,3,Directed\n", "Id,Label\n1,a\n2,b\n"], ("a", "b", True)),
         ([NODES, "Device,OS\na,x\n", "side_a_device,side_b_device\na,b\na,\n"], ("a", "b", True)),
         (
             [{"nodes": [{"name": "a"}, {"name": "b"}], "links": [{"source": 1, "target": 0, "cost": 1.5}]}],
@@ -123,7 +123,7 @@ def test_import_finds_the_ends_and_direction_of_links(load, mesh_storage, conten
         ("nmae,ip_address,site\na,10.0.0.1,x\n", {}, "nearest known column is 'name'"),
         ("Asset,Kind\nr1,router\nr2,switch\nr3,switch\n", {}, "--column name=HEADER"),
         ("Hostname,IP\na,10.0.0.1\nAsset,Addr\nb,10.0.0.2\n", {}, "separate files"),
-        ("name,ip_address,labels\na,10.0.0.1,site=ams\n", {}, "must be a JSON object"),
+        ("name,ip_address,labels\na,10.0.0.1,site=ams\n", {"columns": {"labels": "labels"}}, "must be a JSON object"),
         ([{"Host": "a", "site": {"x": 1}}], {"labels": {"site": "site"}}, "contains an object"),
         ([{"Host": "a", "site": [{"x": 1}]}], {"labels": {"site": "site"}}, "contains an object"),
         ("name,port\na,1\n", {}, "--lenient"),
@@ -286,5 +286,5 @@ def test_dense_export_fits_its_share_of_the_json_values(load, mesh_storage, monk
     labels = dict.fromkeys("abcdefghijklmnopqrstuvwxyz0123456789", "")
     mesh_storage.nodes.add(Node(name="a", ip_address="a", description='",[{' * 10, labels=labels))
     text = topology.export_text(mesh_storage, format="json").text
-    monkeypatch.setattr(limits, "MAX_JSON_VALUES", limits.MAX_JSON_VALUES * len(text) // MAX_BYTES["json"])
+    monkeypatch.setattr(limits, "MAX_JSON_VALUES", 0)
     assert load(text).nodes == Counts(0, 0, 1)
