@@ -25,11 +25,8 @@ def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
 def choose_address(cell: Any) -> Any:
     """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
     if issubclass(cell.__class__, list):
-        for item in cell:
-            address = parse_address(item)
-            if isinstance(item, str) and not (address and address.is_link_local):
-                return choose_address(item)
-        return None
+        usable = (item for item in cell if not ((address := parse_address(item)) and address.is_link_local))
+        return choose_address(next((item for item in usable if isinstance(item, str)), None))
     if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
         return None
     parts = re.findall(r"[^\s,;]+", str(cell).replace(" / ", " "))

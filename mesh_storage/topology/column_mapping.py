@@ -105,10 +105,10 @@ class ColumnMapping:
     def _has_own_headers(self, *, has_keys: bool) -> bool:
         """Return whether the required columns are spelled as in an export, or at least half of the headers are ours."""
         headers = self._table.samples.keys() - self._misspelled.keys()
-        if not has_keys:
-            return not self._is_graphml and headers <= COLUMNS[self._table.kind].keys()
+        is_exact = headers >= ({*ENDS} if self._table.kind == "routes" else {"name", "ip_address"})
+        if self._is_graphml or not has_keys:
+            return is_exact or (headers <= COLUMNS[self._table.kind].keys() and (has_keys or not self._is_graphml))
         has_address_synonym = "ip_address" in self.candidates.keys() - self._own
-        is_exact = headers >= {*ENDS} or headers >= {"name", "ip_address"}
         return is_exact or 2 * len(self._own) >= len(headers) + has_address_synonym
 
     def _is_plausible(self, name: str, header: str) -> bool:

@@ -42,11 +42,6 @@ class Column(NamedTuple):
     is_nullable: bool
     check: Callable[[Any], Any]
 
-    @property
-    def is_numeric(self) -> bool:
-        """Whether the column contains numbers."""
-        return self.kind in (int, Decimal)
-
     def convert(self, value: Any, decimal_mark: str = ".") -> Any:
         """Convert a value from a file to the attribute's type, and validate it.
 
@@ -176,6 +171,7 @@ COLUMNS: dict[Kind, dict[str, Column]] = {
     | ATTRIBUTES["routes"]
     | _references(Mesh, "source_mesh", "target_mesh"),
 }
+NUMERIC = {name for columns in COLUMNS.values() for name, column in columns.items() if column.kind in (int, Decimal)}
 
 
 def normalized(header: str) -> str:

@@ -64,9 +64,7 @@ def _split_lines(lines: list[str], delimiter: str) -> Iterator[grids.Line]:
     reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
     with suppress(csv.Error):
         for cells in reader:
-            if cells and _COMMENT.match(cells[0]):
-                cells.clear()
-            yield reader.line_num, [*map(str.strip, cells)]
+            yield reader.line_num, [] if cells and _COMMENT.match(cells[0]) else [*map(str.strip, cells)]
 
 
 def _read_lines(source: str, lines: io.StringIO, header: grids.Header) -> Iterator[grids.Line]:
@@ -74,9 +72,8 @@ def _read_lines(source: str, lines: io.StringIO, header: grids.Header) -> Iterat
     # The csv module has a process-wide limit on the length of a cell.
     previous_limit = csv.field_size_limit(max(lines.seek(0, io.SEEK_END), csv.field_size_limit()))
     lines.seek(0)
-    reader = csv.reader(
-        islice(lines, header.line, None), delimiter=header.delimiter, skipinitialspace=True, strict=True
-    )
+    rows = islice(lines, header.line, None)
+    reader = csv.reader(rows, delimiter=header.delimiter, skipinitialspace=True, strict=True)
     line = header.line + 1
     try:
         for cells in reader:
@@ -84,9 +81,8 @@ def _read_lines(source: str, lines: io.StringIO, header: grids.Header) -> Iterat
                 yield line, [*map(parse_cell, cells)]
             line = header.line + reader.line_num + 1
     except csv.Error as error:
-        raise unreadable(
-            source, f"the row in line {line} has a misplaced or unclosed quotation mark ({error})"
-        ) from None
+        cause = f"the row in line {line} has a misplaced or unclosed quotation mark ({error})"
+        raise unreadable(source, cause) from None
     finally:
         csv.field_size_limit(previous_limit)
 
@@ -120,11 +116,8 @@ def _cell(column: Column, value: Any) -> str:
 def write(kind: Kind, records: list[Record]) -> str:
     """Return the CSV text for nodes or routes."""
     present = {name for record in records for name in record.values}
-    columns = [
-        column
-        for column in COLUMNS[kind].values()
-        if column.name in present or not column.name.endswith(("_mesh", "labels"))
-    ]
+    omitted = {"labels", "source_mesh", "target_mesh"} - present
+    columns = [column for name, column in COLUMNS[kind].items() if name not in omitted]
     output = io.StringIO(newline="")
     writer = csv.writer(output)
     writer.writerow(column.name for column in columns)

@@ -148,9 +148,8 @@ def _read(uow: UnitOfWork, mesh_name: str | None, kind: Format, *, has_routes: b
         if source is None or target is None:
             crossing += source != target
             continue
-        topology.routes.append(
-            record := _record("routes", f"route {route.id}", route, source=source[0], target=target[0])
-        )
+        record = _record("routes", f"route {route.id}", route, source=source[0], target=target[0])
+        topology.routes.append(record)
         if names_meshes:
             record.values |= {"source_mesh": source[1], "target_mesh": target[1]}
     if crossing:

@@ -34,12 +34,10 @@ def format_of(path: Path, given: str | None = None) -> Format:
     """Return the given format, or the format that the file's suffix stands for."""
     if given is not None and given not in _FORMATS.values():
         raise InvalidInputError("format must be 'csv', 'json' or 'graphml'", field="format")
-    found = _FORMATS.get(path.suffix.lower() if given is None else f".{given}")
-    if found is None:
-        raise InvalidInputError(
-            f"the format of {path} is unknown; use a file whose name ends in .csv, .json or .graphml", field="path"
-        )
-    return found
+    if found := _FORMATS.get(path.suffix.lower() if given is None else f".{given}"):
+        return found
+    remedy = "use a file whose name ends in .csv, .json or .graphml"
+    raise InvalidInputError(f"the format of {path} is unknown; {remedy}", field="path")
 
 
 def read_file(
@@ -67,8 +65,7 @@ def collect(path: Paths, options: Options) -> Collector:
     """Read files like `read_file`, but return their invalid rows together with their valid rows."""
     _check_options(options)
     paths = [path] if isinstance(path, (str, os.PathLike)) else path
-    names = [os.fspath(item) for item in paths]
-    sources = {name: "standard input" if name == "-" else name for name in names}
+    sources = {name: "standard input" if name == "-" else name for name in map(os.fspath, paths)}
     if not sources:
         raise InvalidInputError("path must name at least one file", field="path")
     collector = Collector(Topology(" + ".join(sources.values())), options)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.topology.addresses import parse_address
-from mesh_storage.topology.columns import column_of, decimal_mark_of, normalized
+from mesh_storage.topology.columns import NUMERIC, column_of, decimal_mark_of, normalized
 from mesh_storage.topology.records import ENDS, KINDS, Kind, Problem, Topology, unreadable
 from mesh_storage.topology.synonyms import COMMON_VALUES, ROLES, recognize
 from mesh_storage.topology.tables import EMPTY, Options, Row, Table, is_blank, sample_columns
@@ -68,11 +68,7 @@ def choose_header(candidates: list[Header], split_lines: Callable[[str], list[Li
 
     `split_lines` returns the first lines of the file, split at a delimiter.
     """
-
-    def rank(header: Header) -> tuple[int, ...]:
-        return header.known > 1, any(header.cells[1:]), -header.line, header.known
-
-    ranked = sorted(candidates, key=rank, reverse=True)
+    ranked = sorted(candidates, key=lambda line: (line.known <= 1, not any(line.cells[1:]), line.line, -line.known))
     return next((header for header in ranked if not _is_data(header, split_lines(header.delimiter))), None)
 
 
@@ -145,7 +141,7 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
             "separate file for each, or pass --column name=name to read the nodes",
         )
     names = _name_columns(header)
-    numeric = [name for name in names.values() if (column := column_of(header.kind, name)) and column.is_numeric]
+    numeric = [name for name in names.values() if _find_column(header.kind, name) in NUMERIC]
     marks: set[str | None] = set()
 
     def scan_rows() -> Iterator[Row | Problem]:
@@ -181,10 +177,8 @@ def _read_rows(header: Header, names: dict[int, str], lines: Iterable[Line]) -> 
     for number, values in lines:
         cells = values + [EMPTY] * (width - len(values))
         if header.delimiter and any(cell is not EMPTY for cell in cells[width:]):
-            message = (
-                f"the row has more cells than the header; put a value that contains {header.delimiter!r} in quotes"
-            )
-            yield Problem(f"line {number}", str(width + 1), f"{message}, or {JOINED}")
+            remedy = f"put a value that contains {header.delimiter!r} in quotes, or {JOINED}"
+            yield Problem(f"line {number}", str(width + 1), f"the row has more cells than the header; {remedy}")
         elif any(cell is not EMPTY for cell in cells) and any(
             normalized(str(cells[position])) != word for position, word in words.items()
         ):

@@ -6,7 +6,6 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -17,15 +16,15 @@ from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.topology.addresses import choose_address, drop_prefix_length
-from mesh_storage.topology.columns import ATTRIBUTES, count_rows, list_examples, quoted
-from mesh_storage.topology.records import ALL_SKIPPED, KINDS, Kind, Problem, Record, RowChange, Topology
+from mesh_storage.topology.columns import ATTRIBUTES, SINGULAR, count_rows, list_examples, quoted
+from mesh_storage.topology.records import ALL_SKIPPED, KINDS, Kind, Problem, Record, RowChange, Topology, Values
 from mesh_storage.topology.repeated_names import find_siblings, match_suffixes
 from mesh_storage.topology.route_matching import pair_routes
 
 CHUNK_SIZE = 2000
-Values = dict[str, Any]
 _Link = tuple[str, str, Record]
 """The ids of a route's source and target, and its record."""
+_FOREIGN_KEYS = {"meshes": (), "nodes": ("mesh_id",), "routes": ("source_node_id", "target_node_id")}
 _ANY_MESH = object()
 _NAME_AS_ADDRESS = "a new node gets its name as the address, unless you pass --column ip_address=HEADER"
 _SHARED_NAME = "new nodes share a name with nodes of other meshes: {}; use their ids for heartbeats and messages"
@@ -90,19 +89,15 @@ class ImportPlan:
         """The stored and the new nodes, by name and mesh id."""
         self._stored_ids: set[str] = set()
         self._in_file = defaultdict[str, list[Values]](list)
-        self._new_ids: dict[Kind, Iterator[str]] = {
-            "meshes": iter(partial(new_id, "mesh"), None),
-            "nodes": chain(new_ids("node", len(topology.nodes)), iter(partial(new_id, "node"), None)),
-            "routes": iter(new_ids("route", len(topology.routes))),
-        }
+        self._new_ids = {kind: iter(new_ids(SINGULAR[kind], len(getattr(topology, kind)))) for kind in KINDS}
         self._plan_meshes()
-        siblings = self._read_siblings()
-        self._read_nodes(chain.from_iterable(siblings.values()))
-        self._renamed = match_suffixes(topology.nodes, siblings, self._find_stored_address)
+        siblings = self._read_nodes()
+        self._renamed = match_suffixes(topology.nodes, siblings, self._find_address)
         self._match_other_names()
         self._plan_nodes()
         self._plan_routes()
-        self.warnings = [text.format(list_examples(names)) for text, names in self._notes.items() if names]
+        notes = self._notes.items()
+        self.warnings = topology.warnings + [text.format(list_examples(names)) for text, names in notes if names]
 
     def _plan_meshes(self) -> None:
         topology = self._topology
@@ -118,34 +113,31 @@ class ImportPlan:
         for name in sorted(filter(None, used if self._mesh is not None else {*used, *described})):
             values = described[name].values if name in described else {"name": name}
             if name in stored:
-                self._compare("meshes", _values("meshes", stored[name]), values)
+                self._compare("meshes", read_values("meshes", stored[name]), values)
             else:
                 self._mesh_ids[name] = self._add("meshes", values)["id"]
 
-    def _read_siblings(self) -> dict[str, list[str]]:
-        """Return the stored names with a suffix, which an earlier import may have given to the file's nodes."""
-        names = {node.repeated_name or node.values["name"] for node in self._topology.nodes if node.is_lenient}
-        if not names:
-            return {}
-        return find_siblings(names, self._uow.session.scalars(sa.select(Node.name).where(Node.name.like("% (%)"))))
-
-    def _read_nodes(self, siblings: Iterable[str]) -> None:
+    def _read_nodes(self) -> dict[str, list[str]]:
+        """Read the nodes that the file may mean. Return the names to which an earlier import has added suffixes."""
         topology = self._topology
+        stems = {node.repeated_name or node.values["name"] for node in topology.nodes if node.is_lenient}
+        suffixed = sa.select(Node.name).where(Node.name.like("% (%)"))
+        siblings = find_siblings(stems, self._uow.session.scalars(suffixed) if stems else ())
         names = {record.values["name"] for record in topology.nodes}
-        names.update(siblings, filter(None, ((node.alternatives or {}).get("name") for node in topology.nodes)))
+        names.update(chain.from_iterable(siblings.values()))
+        names.update(filter(None, (node.alternatives.get("name") for node in topology.nodes if node.alternatives)))
         names.update(record.values[end] for record in topology.routes for end in ("source", "target"))
         for part in chunks(names):
             for node in self._uow.nodes.list(is_among(Node.name, part)):
                 if self._mesh is not None and node.mesh_id != self._mesh_ids[self._mesh]:
                     self._nodes[node.name][node.mesh_id] = {}  # It matters only that another mesh has the name.
                     continue
-                values = _values("nodes", node, "mesh_id")
-                values["labels"] = dict(node.mesh_labels)
-                self._nodes[node.name][values["mesh_id"]] = values
+                self._nodes[node.name][node.mesh_id] = read_values("nodes", node) | {"labels": dict(node.mesh_labels)}
                 self._stored_ids.add(node.id)
+        return siblings
 
-    def _find_stored_address(self, record: Record, name: str) -> str | None:
-        matches = self._matches(name, self._mesh_of(record.values.get("mesh", _ANY_MESH)))
+    def _find_address(self, record: Record, name: str) -> str | None:
+        matches = self._matches(name, self._mesh or record.values.get("mesh", _ANY_MESH))
         return matches[0]["ip_address"] if matches else None
 
     def _match_other_names(self) -> None:
@@ -153,11 +145,7 @@ class ImportPlan:
         for node in self._topology.nodes:
             name = node.values["name"]
             other = (node.alternatives or {}).get("name", name)
-            if (
-                other not in taken
-                and self._find_stored_address(node, other)
-                and not self._find_stored_address(node, name)
-            ):
+            if other not in taken and self._find_address(node, other) and not self._find_address(node, name):
                 taken.add(other)
                 self._renamed[node.values.get("mesh"), name] = other
                 self._notes[_OTHER_NAME].append(other)
@@ -175,9 +163,9 @@ class ImportPlan:
         names = [node.values["name"] for node in topology.nodes if node.is_lenient and "ip_address" not in node.values]
         self._notes[f"the file has no address for {count_rows(len(names), 'nodes')}: {{}}; {_NAME_AS_ADDRESS}"] = names
         for record in topology.nodes:
-            values = dict(record.values)
-            name = values["name"] = self._renamed.get((values.get("mesh"), values["name"]), values["name"])
-            mesh = self._mesh_of(values.pop("mesh", _ANY_MESH))
+            values = {name: value for name, value in record.values.items() if name != "mesh"}
+            name = values["name"] = self._renamed.get((record.values.get("mesh"), values["name"]), values["name"])
+            mesh = self._mesh or record.values.get("mesh", _ANY_MESH)
             matches = self._matches(name, mesh)
             self._apply_labels(record, values, matches)
             if len(matches) > 1:
@@ -208,9 +196,6 @@ class ImportPlan:
         if all(node["mesh_id"] for node in self.changes["nodes"].added):
             self._notes.pop(_IN_A_MESH, None)
 
-    def _mesh_of(self, in_file: Any) -> Any:
-        return in_file if self._mesh is None else self._mesh
-
     def _matches(self, name: str, mesh: Any) -> list[Values]:
         """Return the nodes that a name may refer to. If the file names no mesh, a node without a mesh is preferred."""
         by_mesh = self._nodes.get(name, {})
@@ -220,7 +205,7 @@ class ImportPlan:
 
     def _end_id(self, record: Record, end: str) -> str | None:
         name = record.values[end]
-        mesh = self._mesh_of(record.values.get(f"{end}_mesh", _ANY_MESH))
+        mesh = self._mesh or record.values.get(f"{end}_mesh", _ANY_MESH)
         name = self._renamed.get((record.values.get(f"{end}_mesh"), name), name)
         matches = (self._in_file.get(record.values[end]) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if not matches and self._create_nodes and (mesh is _ANY_MESH or mesh in self._mesh_ids):
@@ -236,11 +221,8 @@ class ImportPlan:
             self._unknown_ends.append(name)
         elif name not in self._rejected_nodes:
             place = f" in mesh {quoted(mesh)}" if isinstance(mesh, str) else ""
-            self._problem(
-                record,
-                end,
-                f"there is no node {quoted(name)}{place}; import it first, or pass --create-nodes or --lenient",
-            )
+            remedy = "import it first, or pass --create-nodes or --lenient"
+            self._problem(record, end, f"there is no node {quoted(name)}{place}; {remedy}")
         return None
 
     def _resolve_routes(self) -> dict[tuple[str, ...], list[_Link]]:
@@ -292,11 +274,12 @@ class ImportPlan:
             is_listed = sa.tuple_(Route.source_node_id, Route.target_node_id).in_(ends)
             for route in self._uow.routes.list(is_listed, order_by=Route.id):
                 pair = tuple(sorted((route.source_node_id, route.target_node_id)))
-                stored[pair].append(_values("routes", route, "source_node_id", "target_node_id"))
+                stored[pair].append(read_values("routes", route))
         return stored
 
     def _add(self, kind: Kind, values: Values) -> Values:
-        self.changes[kind].added.append(row := {**values, "id": next(self._new_ids[kind])})
+        row = {**values, "id": next(self._new_ids[kind], None) or new_id(SINGULAR[kind])}
+        self.changes[kind].added.append(row)
         if len(self.changes[kind].added) <= _PREVIEW_ROWS:
             shown = {name: values[name] for name in (*ATTRIBUTES[kind], "labels") if name in values and name != "name"}
             self.preview.append(RowChange(kind, self._describe(row), None, shown))
@@ -343,8 +326,9 @@ def is_among(attribute: Any, values: list[str]) -> Any:
     return attribute.in_(sa.select(_unnest(values)))
 
 
-def _values(kind: Kind, entity: object, *more: str) -> Values:
-    values = {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], *more)}
+def read_values(kind: Kind, entity: object) -> Values:
+    """Return the values of a stored row."""
+    values = {name: getattr(entity, name) for name in ("id", *ATTRIBUTES[kind], *_FOREIGN_KEYS[kind])}
     for name in ("status", "platform", "version", "mesh_id"):  # Most rows repeat these values.
         if values.get(name):
             values[name] = sys.intern(values[name])

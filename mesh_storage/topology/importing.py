@@ -17,14 +17,13 @@ from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
 from mesh_storage.topology.columns import ATTRIBUTES
 from mesh_storage.topology.files import InputFormat, Paths, collect
-from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, Values, chunks, is_among, merge_labels
-from mesh_storage.topology.records import KINDS, Kind, Problem, Report, RowChange, Topology, raise_problems
+from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, chunks, is_among, merge_labels, read_values
+from mesh_storage.topology.records import KINDS, Kind, Problem, Report, RowChange, Topology, Values, raise_problems
 from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options
 
 _IMPORT_LOCK = int.from_bytes(b"meshimpt")
 _ATTEMPTS = 5
-_FOREIGN_KEYS = {"meshes": (), "nodes": ("mesh_id",), "routes": ("source_node_id", "target_node_id")}
 _MODELS: dict[Kind, Any] = {"meshes": Mesh, "nodes": Node, "routes": Route}
 
 
@@ -108,8 +107,7 @@ def import_topology(
     progress: Report | None = None,
 ) -> Imported:
     """Import the result of `read_file`, which you may have changed. The other arguments are as for `import_file`."""
-    collector = Collector(topology)
-    return _import(storage, collector, mesh=mesh, dry_run=dry_run, progress=progress)
+    return _import(storage, Collector(topology), mesh=mesh, dry_run=dry_run, progress=progress)
 
 
 def _import(
@@ -122,14 +120,12 @@ def _import(
     create_nodes: bool = False,
 ) -> Imported:
     topology = collector.topology
-    problems = collector.problems
 
     def work(uow: UnitOfWork) -> ImportPlan:
         if not dry_run:  # Routes have no unique key, so two concurrent imports would both add the same routes.
             uow.session.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.literal(_IMPORT_LOCK, sa.BigInteger))))
         plan = ImportPlan(uow, topology, mesh, collector.rejected_nodes, create_nodes=create_nodes)
-        warnings = topology.warnings + plan.warnings
-        raise_problems(topology.source, sorted([*problems, *plan.problems], key=_line), warnings)
+        raise_problems(topology.source, sorted(collector.problems + plan.problems, key=_line), plan.warnings)
         for kind in () if dry_run else KINDS:
             _write(uow, kind, plan.changes[kind], progress)
         return plan
@@ -137,12 +133,9 @@ def _import(
     if mesh is not None:
         validation.text("mesh", mesh, 255)
     plan = _run(storage, work, dry_run=validation.flag("dry_run", dry_run))
-    meshes, nodes, routes = (
-        Counts(len(changes.added), len(changes.changed), changes.unchanged) for changes in plan.changes.values()
-    )
-    return Imported(
-        meshes, nodes, routes, (*topology.warnings, *plan.warnings), (*topology.mappings,), (*plan.preview,)
-    )
+    counts = [Counts(len(rows.added), len(rows.changed), rows.unchanged) for rows in plan.changes.values()]
+    meshes, nodes, routes = counts
+    return Imported(meshes, nodes, routes, (*plan.warnings,), (*topology.mappings,), (*plan.preview,))
 
 
 def _run(storage: MeshStorage, work: Callable[[UnitOfWork], ImportPlan], *, dry_run: bool) -> ImportPlan:
@@ -164,11 +157,10 @@ def _lock_and_merge(uow: UnitOfWork, kind: Kind, updates: list[Update]) -> list[
     """Lock the rows and apply the updates to their current values, which keeps the changes of other writers."""
     model = _MODELS[kind]
     by_id = {update.id: update for update in updates}
-    names = ("id", *ATTRIBUTES[kind], *_FOREIGN_KEYS[kind])
     rows: list[Values] = []
     for entity in getattr(uow, kind).list(is_among(model.id, [*by_id]), order_by=model.id, for_update=True):
         update = by_id[entity.id]
-        row = {name: getattr(entity, name) for name in names} | update.values
+        row = read_values(kind, entity) | update.values
         if update.labels:
             row["labels"] = merge_labels(entity.mesh_labels, update.labels)
         rows.append(row)

@@ -6,7 +6,6 @@ import json
 import re
 from collections.abc import Iterator
 from decimal import Decimal
-from itertools import islice
 from typing import Any, cast
 
 from mesh_storage.topology.columns import list_examples, normalized
@@ -22,17 +21,8 @@ _LISTS: dict[Kind, tuple[str, ...]] = {
     "nodes": ("nodes", "devices", "vertices", "hosts", "machines", "results", "result"),
     "routes": ("routes", "links", "edges", "connections"),
 }
-_WRAPPERS = (
-    "data",
-    "properties",
-    "attributes",
-    "nodeinfo",
-    "network",
-    "elements",
-    "graph",
-    "topology",
-    "zabbix_export",
-)
+_ITEM_WRAPPERS = ("data", "properties", "attributes", "nodeinfo", "network")
+_WRAPPERS = (*_ITEM_WRAPPERS, "elements", "graph", "topology", "zabbix_export")
 """The keys of objects whose members are read as members of the enclosing object."""
 
 
@@ -48,9 +38,8 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     is_graph = is_node_link and "nodes" in keys
     unused = [key for key in document if key not in keys.values() and (not is_foreign or _has_objects(document[key]))]
     if unused:
-        file.warnings.append(
-            f"unknown keys are ignored: {list_examples(unused, 20)}" + ("" if is_foreign else f"; {_SHAPE}")
-        )
+        advice = "" if is_foreign else f"; {_SHAPE}"
+        file.warnings.append(f"unknown keys are ignored: {list_examples(unused, 20)}{advice}")
     bidirectional = document.get("directed") is not True if is_node_link else None
     layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
     layouts = {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
@@ -60,16 +49,9 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     if is_graph:
         _resolve_positions(rows["nodes"], rows["routes"])
     for kind, items in rows.items():
-        _check_column_count(file.source, items)
-        yield Table(kind, sample_columns(items), drain(items), layout=layouts.get(kind, layout))
-
-
-def _check_column_count(source: str, rows: list[Row | Problem]) -> None:
-    headers: set[str] = set()
-    for row in rows:
-        headers.update(islice(row.cells, MAX_JSON_COLUMNS + 1) if isinstance(row, Row) else ())
-        if len(headers) > MAX_JSON_COLUMNS:
-            raise unreadable(source, f"the items have more than {MAX_JSON_COLUMNS:,} different keys; remove some")
+        if len(samples := sample_columns(items)) > MAX_JSON_COLUMNS:
+            raise unreadable(file.source, f"the items have more than {MAX_JSON_COLUMNS:,} different keys; remove some")
+        yield Table(kind, samples, drain(items), layout=layouts.get(kind, layout))
 
 
 def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
@@ -100,9 +82,7 @@ def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict
                 keys.setdefault(kind, key)
             elif key == kind:
                 raise unreadable(source, _SHAPE)
-    lists = [
-        key for key in document.keys() - {"errors"} if _has_objects(document[key]) and not _as_object(document[key])
-    ]
+    lists = [key for key, value in document.items() if key != "errors" and _has_objects(value) and type(value) is list]
     if not keys and len(lists) != 1:
         raise unreadable(source, f"{_SHAPE}, or only one list; {CONVERT}")
     return keys or {_find_kind(document[lists[0]], options): lists[0]}

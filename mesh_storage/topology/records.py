@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeAlias
 from mesh_storage.errors import InvalidInputError
 
 Kind: TypeAlias = Literal["meshes", "nodes", "routes"]
+Values: TypeAlias = dict[str, Any]
 KINDS: tuple[Kind, ...] = ("meshes", "nodes", "routes")
 ENDS = ("source", "target")
 CONVERT = "convert the file to a flat JSON list of nodes with a name and an ip_address, for example with jq"

@@ -39,9 +39,7 @@ def add_suffixes(nodes: list[Record]) -> list[str]:
     for (mesh, name), group in groups.items():
         group.sort(key=lambda node: (node.is_lenient, len(node.id or ""), node.id or ""))
         candidates = (_add_suffix(name, number) for number in count(2))
-        for node in group:
-            if not node.is_lenient:
-                continue
+        for node in (node for node in group if node.is_lenient):
             node.repeated_name = name
             if node is not group[0]:
                 unique = next(candidate for candidate in candidates if (mesh, candidate) not in taken)

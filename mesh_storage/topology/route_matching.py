@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from typing import Any
 
-Values = dict[str, Any]
+from mesh_storage.topology.records import Values
+
 _ENDS = frozenset({"source_node_id", "target_node_id"})
 
 
@@ -25,20 +26,13 @@ def pair_routes(wanted: list[Values], stored: list[Values]) -> list[tuple[Values
     matches: dict[int, Values] = {}
     for names, positions in rounds:
         for start, is_reversed in (("source_node_id", False), ("target_node_id", True)):
-            equal = _index_routes(unpaired, (start, *names), only_bidirectional=is_reversed)
+            equal = defaultdict[tuple[Any, ...], deque[str]](deque)
+            for route_id, route in unpaired.items():
+                if route["bidirectional"] or not is_reversed:
+                    equal[tuple(map(route.get, (start, *names)))].append(route_id)
             for position in positions:
                 values = wanted[position]
                 candidates = equal.get(tuple(map(values.get, ("source_node_id", *names))))
                 if candidates and position not in matches and (not is_reversed or values.get("bidirectional", True)):
                     matches[position] = unpaired.pop(candidates.popleft())
     return [(values, matches.get(position)) for position, values in enumerate(wanted)]
-
-
-def _index_routes(
-    routes: dict[str, Values], names: tuple[str, ...], *, only_bidirectional: bool
-) -> dict[tuple[Any, ...], deque[str]]:
-    ids = defaultdict[tuple[Any, ...], deque[str]](deque)
-    for route_id, route in routes.items():
-        if route["bidirectional"] or not only_bidirectional:
-            ids[tuple(map(route.get, names))].append(route_id)
-    return ids

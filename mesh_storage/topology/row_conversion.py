@@ -73,7 +73,8 @@ class RowConverter:
             except InvalidInputError as error:
                 problems[name] = f"{error}{self._suggest_remedy(name, cell)}"
         try:
-            record.labels = self._read_labels(row) or None
+            labels = self._mapping.labels.items()
+            record.labels = {key: _read_label(key, name, row) for key, name in labels if name in row.cells} or None
         except InvalidInputError as error:
             problems["labels"] = str(error)
         record.guesses = {name: record.values[name] for name in guessed if name in record.values} or None
@@ -156,31 +157,22 @@ class RowConverter:
                 self._warn(row, "rounded the cost of {rows} to a whole number")
         return column.convert(cell, self._table.decimal_mark)
 
-    def _read_labels(self, row: Row) -> dict[str, str | None]:
-        labels: dict[str, str | None] = {}
-        for key, header in self._mapping.labels.items():
-            if header in row.cells:
-                cell = row.cells[header]
-                labels[key] = None if is_blank(cell) else check_value("labels", key, _format_label(header, cell))
-        return labels
-
     def _suggest_remedy(self, name: str, cell: Any) -> str:
         if not self._columns[name].is_required:
-            return f"; to ignore the column, pass --column {name}=" * self._mapping.is_lenient
-        if self._table.kind == "meshes" or not is_blank(cell):
-            return ""
-        return f"; fill it in, or pass --column {name}=HEADER, or --lenient"
+            return f"; to ignore the column, pass --column {name}=" * (self._table.kind != "meshes")
+        can_complete = is_blank(cell) and self._table.kind != "meshes"
+        return f"; fill it in, or pass --column {name}=HEADER, or --lenient" * can_complete
 
 
 def _find_text(row: Row, headers: list[str]) -> str | None:
     return next((str(row.cells[header]).strip() for header in headers if not is_blank(row.cells.get(header))), None)
 
 
-def _format_label(header: str, cell: Any) -> str:
+def _read_label(key: str, header: str, row: Row) -> str | None:
     """Return a cell as the value of a label, with commas between the items of a list."""
+    cell = row.cells[header]
     items: list[Any] = cell if issubclass(cell.__class__, list) else [cell]
     if any(isinstance(item, (dict, list)) for item in items):
-        raise InvalidInputError(
-            f"{quoted(header)} contains an object or a nested list; pass a column of plain values to --label"
-        )
-    return ",".join(str(item).lower() if isinstance(item, bool) else str(item) for item in items if item is not None)
+        raise InvalidInputError(f"{quoted(header)} contains an object or a nested list; pass plain values to --label")
+    texts = (str(item).lower() if isinstance(item, bool) else str(item) for item in items if item is not None)
+    return None if is_blank(cell) else check_value("labels", key, ",".join(texts))

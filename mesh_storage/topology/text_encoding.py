@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import re
+from contextlib import suppress
 
 from mesh_storage.topology.records import Topology, unreadable
 
@@ -35,11 +36,8 @@ def decode(data: bytes, topology: Topology) -> str:
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
     if encoding is None and not _UTF8_CHARACTER.search(data):
-        try:
+        with suppress(UnicodeDecodeError):
             text = data.decode("cp1252")
-        except UnicodeDecodeError:
-            pass
-        else:
             topology.warnings.append(f"line {line} is not UTF-8, so the file was read as Windows-1252")
             return text
     raise unreadable(topology.source, f"line {line} has an unknown or a mixed encoding; save the file as UTF-8")
