@@ -18,6 +18,7 @@ from mesh_storage.tables.labels import check_labels
 from mesh_storage.topology.records import Kind
 
 SINGULAR = {"meshes": "mesh", "nodes": "node", "routes": "route"}
+DIRECTIONS = {"undirected": True, "mutual": True, "bidirectional": True, "directed": False}
 _FLAGS = {
     **dict.fromkeys(("true", "t", "yes", "y", "1", "1.0", "wahr", "vrai", "verdadero"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0", "0.0", "falsch", "faux", "falso"), False),
@@ -41,11 +42,6 @@ class Column(NamedTuple):
     is_nullable: bool
     check: Callable[[Any], Any]
 
-    @property
-    def is_numeric(self) -> bool:
-        """Whether the column contains numbers."""
-        return self.kind in (int, Decimal)
-
     def convert(self, value: Any, decimal_mark: str = ".") -> Any:
         """Convert a value from a file to the attribute's type, and validate it.
 
@@ -63,7 +59,8 @@ class Column(NamedTuple):
                 value = str(value)
             return self.check(as_status(value) if self.name == "status" and isinstance(value, str) else value)
         if self.kind is bool:
-            if (flag := _FLAGS.get(str(value).strip().lower())) is None:
+            word = str(value).strip().lower()
+            if (flag := _FLAGS.get(word, DIRECTIONS.get(word) if self.name == "bidirectional" else None)) is None:
                 raise InvalidInputError(f"{quoted(value)} is neither true nor false")
             return flag
         number = self.parse_number(value, decimal_mark)
@@ -149,6 +146,15 @@ def _parse_labels(value: Any) -> dict[str, str]:
     return {} if labels is None else check_labels("labels", labels)
 
 
+def is_labels(value: Any) -> bool:
+    """Return whether a cell has labels as an export writes them."""
+    try:
+        _parse_labels(value)
+    except InvalidInputError:
+        return False
+    return True
+
+
 _LABELS = Column("labels", "mesh_labels", dict, None, is_required=False, is_nullable=False, check=_parse_labels)
 ATTRIBUTES: dict[Kind, dict[str, Column]] = {
     "meshes": _attributes(Mesh, "name", "description", "allow_join", "status", "public_key"),
@@ -165,6 +171,7 @@ COLUMNS: dict[Kind, dict[str, Column]] = {
     | ATTRIBUTES["routes"]
     | _references(Mesh, "source_mesh", "target_mesh"),
 }
+NUMERIC = {name for columns in COLUMNS.values() for name, column in columns.items() if column.kind in (int, Decimal)}
 
 
 def normalized(header: str) -> str:

@@ -15,7 +15,7 @@ from mesh_storage.tables.labels import check_keys
 from mesh_storage.topology import csv_format, graphml_reader, json_format, xlsx_format
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.limits import SizeBudget
-from mesh_storage.topology.records import Topology, raise_problems, unreadable
+from mesh_storage.topology.records import CONVERT_TEXT, Topology, raise_problems, unreadable
 from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options, Table
 from mesh_storage.topology.text_encoding import decode
@@ -34,12 +34,10 @@ def format_of(path: Path, given: str | None = None) -> Format:
     """Return the given format, or the format that the file's suffix stands for."""
     if given is not None and given not in _FORMATS.values():
         raise InvalidInputError("format must be 'csv', 'json' or 'graphml'", field="format")
-    found = _FORMATS.get(path.suffix.lower() if given is None else f".{given}")
-    if found is None:
-        raise InvalidInputError(
-            f"the format of {path} is unknown; use a file whose name ends in .csv, .json or .graphml", field="path"
-        )
-    return found
+    if found := _FORMATS.get(path.suffix.lower() if given is None else f".{given}"):
+        return found
+    remedy = "use a file whose name ends in .csv, .json or .graphml"
+    raise InvalidInputError(f"the format of {path} is unknown; {remedy}", field="path")
 
 
 def read_file(
@@ -67,8 +65,7 @@ def collect(path: Paths, options: Options) -> Collector:
     """Read files like `read_file`, but return their invalid rows together with their valid rows."""
     _check_options(options)
     paths = [path] if isinstance(path, (str, os.PathLike)) else path
-    names = [os.fspath(item) for item in paths]
-    sources = {name: "standard input" if name == "-" else name for name in names}
+    sources = {name: "standard input" if name == "-" else name for name in map(os.fspath, paths)}
     if not sources:
         raise InvalidInputError("path must name at least one file", field="path")
     collector = Collector(Topology(" + ".join(sources.values())), options)
@@ -98,18 +95,18 @@ def _check_options(options: Options) -> None:
 def _read_tables(path: str, file: Topology, options: Options, budget: SizeBudget) -> Iterator[tuple[str, Table]]:
     suffix = Path(path).suffix.lower()
     file_format = options.format or ("xlsx" if suffix in (".xlsx", ".xlsm") else _FORMATS.get(suffix))
+    if file_format is None and suffix in (".yml", ".yaml", ".ini", ".cfg", ".toml"):
+        raise unreadable(file.source, CONVERT_TEXT)
     if file_format is None:
         remedy = "pass --format, or use a file whose name ends in .xlsx, .csv, .json or .graphml"
-        raise InvalidInputError(f"the format of {file.source} is unknown; {remedy}", field="path")
+        raise InvalidInputError(f"the format of {file.source} is unknown; {remedy}; {CONVERT_TEXT}", field="path")
     chunks = _read_chunks(path, file.source, file_format, budget)
     if file_format == "xlsx":
         return xlsx_format.read(b"".join(chunks), file, options, budget)
     if file_format == "graphml":
         tables = graphml_reader.read(chunks, file)
     elif file_format == "json":
-        text = decode(b"".join(chunks), file)
-        budget.spend_json_values(file.source, text)
-        tables = json_format.read(text, file, options)
+        tables = json_format.read(decode(b"".join(chunks), file), file, options)
     else:
         tables = iter([csv_format.read(decode(b"".join(chunks), file), file, options)])
     return ((file.source, table) for table in tables)
