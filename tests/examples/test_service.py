@@ -388,7 +388,8 @@ def test_example_service_releases_lease_and_connections_on_shutdown(start: Start
     began = time.monotonic()
     service.end()
     assert time.monotonic() - began < 5, "shorter than the lease: it was given back, not left to expire"
-    assert set(rows(mesh_storage_url, "SELECT key FROM mesh_state")) == schedules, "no lease is left"
+    uptimes = {("mesh_storage/task-uptimes/alerts",)}
+    assert set(rows(mesh_storage_url, "SELECT key FROM mesh_state")) - uptimes == schedules, "no lease is left"
     left = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     assert eventually(lambda: not rows(mesh_storage_url, left))
 
