@@ -65,7 +65,8 @@ def collect(path: Paths, options: Options) -> Collector:
     """Read files like `read_file`, but return their invalid rows together with their valid rows."""
     _check_options(options)
     paths = [path] if isinstance(path, (str, os.PathLike)) else path
-    sources = {name: "standard input" if name == "-" else name for name in map(os.fspath, paths)}
+    names = [os.fspath(item) for item in paths]
+    sources = {name: "standard input" if name == "-" else name for name in names}
     if not sources:
         raise InvalidInputError("path must name at least one file", field="path")
     collector = Collector(Topology(" + ".join(sources.values())), options)

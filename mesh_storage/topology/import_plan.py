@@ -164,7 +164,7 @@ class ImportPlan:
         self._notes[f"the file has no address for {count_rows(len(names), 'nodes')}: {{}}; {_NAME_AS_ADDRESS}"] = names
         for record in topology.nodes:
             values = {name: value for name, value in record.values.items() if name != "mesh"}
-            name = values["name"] = self._renamed.get((record.values.get("mesh"), values["name"]), values["name"])
+            name = values["name"] = self._renamed.get((record.values.get("mesh"), values["name"])) or values["name"]
             mesh = self._mesh or record.values.get("mesh", _ANY_MESH)
             matches = self._matches(name, mesh)
             self._apply_labels(record, values, matches)
@@ -204,8 +204,8 @@ class ImportPlan:
         return [by_mesh[self._mesh_ids[mesh]]] if self._mesh_ids.get(mesh, _ANY_MESH) in by_mesh else []
 
     def _end_id(self, record: Record, end: str) -> str | None:
-        name = record.values[end]
-        mesh = self._mesh or record.values.get(f"{end}_mesh", _ANY_MESH)
+        name: str = record.values[end]
+        mesh: Any = self._mesh or record.values.get(f"{end}_mesh", _ANY_MESH)
         name = self._renamed.get((record.values.get(f"{end}_mesh"), name), name)
         matches = (self._in_file.get(record.values[end]) if mesh is _ANY_MESH else None) or self._matches(name, mesh)
         if not matches and self._create_nodes and (mesh is _ANY_MESH or mesh in self._mesh_ids):

@@ -43,7 +43,7 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     bidirectional = document.get("directed") is not True if is_node_link else None
     layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
     layouts = {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
-    rows = {
+    rows: dict[Kind, list[Row | Problem]] = {
         kind: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional)] for kind, key in keys.items()
     }
     if is_graph:
