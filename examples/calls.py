@@ -133,7 +133,7 @@ def node_states(uow: UnitOfWork) -> None:
     print([state.node_id for state in uow.node_states.stale(older_than=30, limit=20, existing=True)])
     print(uow.node_states.count())
     print(uow.node_states.page(limit=50).items)
-    print([state.node_id for state in uow.node_states.stream() if state.lost_at])
+    print({state.node_id: state.updated_at for state in uow.node_states.stream()})
     uow.node_states.delete(node.id)
 
 

@@ -19,8 +19,10 @@ _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")
 _OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|localaddresses")
 _SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
-_OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|container|pod)(name)?$|^neighbou?r(?!s|count)")
-_OTHER_END = re.compile(r"^(remote|peer|neighbo|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)")
+_OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|instance|container|pod)(name)?$|^neighbou?r(?!s|count)")
+_OTHER_END = re.compile(
+    r"^(remote|peer|neighbo|connect(ed|s)to|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)"
+)
 _HOST_HEADERS = ("host", "hostname", "address")
 _MAX_LISTED = 40
 
@@ -61,7 +63,7 @@ class ColumnMapping:
         has_own_keys = self._own >= ({*ENDS} if table.kind == "routes" else {"name"})
         self._is_ours = table.layout in (Layout.PLAIN, Layout.GRAPHML) and self._has_own_headers(has_keys=has_own_keys)
         synonyms = self.candidates.keys() - (table.samples if self._is_graphml else self._own)
-        extends_ours = has_own_keys and table.layout is Layout.PLAIN and "ip_address" not in synonyms
+        extends_ours = has_own_keys and table.layout is Layout.PLAIN
         self.guessed = synonyms if self._is_ours or extends_ours or self._is_graphml else set[str]()
         """The columns that may fill in a new row, but not change a stored one."""
         for name, headers in self.candidates.items():
@@ -117,7 +119,7 @@ class ColumnMapping:
             if self.is_export:  # In an export, a damaged cell is an error.
                 has_labels = not values or any(str(value).startswith("{") for value in values)
             else:
-                has_labels = self._is_ours and bool(values) and all(map(is_labels, values))
+                has_labels = self._is_ours and any(map(is_labels, values))
             return has_labels and header not in self.labels.values()
         if name == "direction":
             return any(str(value).lower() in DIRECTIONS for value in values)
@@ -142,8 +144,11 @@ class ColumnMapping:
             return
         name = self.headers.get("name", "")
         is_weak = normalized(name) in COMMON_VALUES
-        others = [header for header in samples if header not in self.headers.values()]
-        patterns = (_OTHER_SUBJECT, _OTHER_END) if is_weak or not name else (_OTHER_SUBJECT,)
+        has_keys = self.headers.keys() >= {"name", "ip_address"}
+        others = [
+            header for header in samples if header not in self.headers.values() and not _has_flags(samples[header])
+        ]
+        patterns = (_OTHER_SUBJECT, _OTHER_END) if is_weak or not has_keys else (_OTHER_SUBJECT,)
         rivals = [header for header in others if any(pattern.search(normalized(header)) for pattern in patterns)]
         if is_weak and not (normalized(name) == "label" and "id" in self.headers):  # Gephi's nodes are `Id,Label`.
             unused = self._list_unused()
@@ -217,6 +222,10 @@ class ColumnMapping:
             if remedy and "ip_address" not in self.headers and (is_nested or self._table.layout is Layout.INVENTORY):
                 warnings[-1] += f"; to read nested values, {CONVERT}"
         return warnings
+
+
+def _has_flags(values: list[object]) -> bool:
+    return all(re.fullmatch(r"\d+|yes|no|true|false", str(value).lower()) for value in values)
 
 
 def _has_names(values: list[object]) -> bool:

@@ -120,8 +120,8 @@ class RowConverter:
             self._warn(row, "found a malformed address for {rows}")
         elif self._has_ip_addresses and not is_verbatim:
             self._warn(row, "found a word instead of an IP address for {rows}")
-        else:
-            return True
+        else:  # A word such as `offline` may be a host name, or a remark.
+            return "ip_address" in self._mapping.chosen or "ip_address" not in self._synonyms
         return is_verbatim
 
     def _complete_name(self, row: Row, cells: dict[str, Any], record: Record) -> None:

@@ -8,8 +8,10 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from mesh_storage.errors import UnavailableError
-from tests.citus.cluster import message, sql
+from mesh_storage.kv.task_schedule import UPTIME_PREFIX
+from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
+from tests.support.processes import eventually
 
 PROMPT_S = 12
 """Well below the default lease, statement timeout and Citus connection timeout, which would each end a wait too."""
@@ -142,3 +144,20 @@ def test_batches_do_not_span_workers(storage, receivers):
     with consuming(storage.consume_batches, receivers, lambda _uow, batch: batches.put(batch)):
         found = [[delivery.receiver for delivery in batches.get(timeout=PROMPT_S)] for _ in receivers]
     assert sorted(found) == [[receiver] * 3 for receiver in sorted(receivers)]
+
+
+@pytest.mark.parametrize("worker", [0, 1])
+def test_outage_of_one_worker_restarts_the_grace_period_of_a_task(cluster, storage, worker):
+    name = unique()
+    storage.node_states.put_many({unique(): {} for _ in range(100)})
+    stop = threading.Event()
+    with ThreadPoolExecutor(1) as executor:
+        running = executor.submit(storage.every, name, 3600, lambda _: None, grace=2, stop=stop)
+        try:
+            assert eventually(lambda: storage.state.find(UPTIME_PREFIX + name))
+            with cluster.outage(cluster.workers[worker]):
+                assert eventually(lambda: not storage.state.find(UPTIME_PREFIX + name))
+            assert eventually(lambda: storage.state.find(UPTIME_PREFIX + name))
+        finally:
+            stop.set()
+    running.result()

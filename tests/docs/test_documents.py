@@ -218,6 +218,8 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("block", [each for each in running("console") if not MEASURES.match(each.text)], ids=str)
 def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, tmp_path: Path) -> None:
+    if "\njq " in block.text and not shutil.which("jq"):
+        pytest.skip("the example needs jq")
     status, said = run(
         *("bash", "-euo", "pipefail", "-c", block.text),
         cwd=ROOT if "checkout" in block.options else tmp_path,

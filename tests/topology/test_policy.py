@@ -36,6 +36,8 @@ def load(mesh_storage, tmp_path):
         "name,port,IP\ngw,,192.0.2.9",
         "name,port,lan_ip,wan_ip\ngw,,192.0.2.8,192.0.2.9",
         "name,port,from,to\ngw,,a,b",
+        "Name,IP\ngw,192.0.2.9",
+        "Hostname,IP\ngw,offline",
         "name,Notes,OS\ngw,x,y",
         "Name,IP Address,Notes,Notes,OS\ngw,10.0.0.1,x,y,z",
         "Hostname,public_ip\ngw,192.0.2.9",
@@ -56,7 +58,7 @@ def test_guess_keeps_stored_values_with_a_warning(load, content):
 @pytest.mark.parametrize(
     ("content", "columns"),
     [
-        ("Name,IP\ngw,192.0.2.9", {}),
+        ("Hostname,IP,VM,Pod\ngw,192.0.2.9,yes,1", {}),
         ('Hostname,IP,Site\ngw,"192.0.2.9,",x', {}),
         ("Hostname,IP\ngw,192.0.2.9 / 192.0.2.1", {}),
         ("name,port,bmc_ip\ngw,,192.0.2.9", {"ip_address": "bmc_ip"}),
@@ -93,6 +95,9 @@ def test_direction_of_a_stored_route_changes_only_on_request(load):
         ("Host Name,VM Name,IP\ngw,web,192.0.2.9", "csv", "--column name="),
         ("Service,Server,IP\nweb,gw,192.0.2.9", "csv", "--column name="),
         ("Device,Interface\ngw,eth0\ngw,eth1", "csv", "--column name="),
+        ("Hostname,Instance,IP\ngw,web,192.0.2.9", "csv", "--column name="),
+        ("Hostname,Local Port,Remote Device\ngw,eth0,b", "csv", "--column source="),
+        ("Device,Interface,Connected To\ngw,eth0,b", "csv", "--column source="),
         ("Device,Neighbor\ngw,b", "csv", "--column source="),
         ("ID,Label,Side A,Side B\n1,c1,gw,b", "csv", "--column source="),
         ("Name,Side A,Side B\nc1,gw,b", "csv", "--column"),
