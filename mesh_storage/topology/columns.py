@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from collections.abc import Callable
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ import sqlalchemy as sa
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh, Node, Route
+from mesh_storage.models.column_types import as_status
 from mesh_storage.tables import validation
 from mesh_storage.tables.labels import check_labels
 from mesh_storage.topology.records import Kind
@@ -83,12 +83,6 @@ def quoted(value: object) -> str:
     """Return a value for a message, shortened if necessary."""
     text = str(value)
     return repr(text if len(text) <= 255 else f"{text[:40]}...")  # noqa: PLR2004 - the length of a name
-
-
-def as_status(text: str) -> str:
-    """Expand a short status such as `connected` to `STATUS_CONNECTED`."""
-    status = text.upper().replace(" ", "_")
-    return sys.intern(status if status.startswith("STATUS_") else f"STATUS_{status}")
 
 
 def decimal_mark_of(text: str) -> str | None:
