@@ -325,7 +325,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         """Cancel a message's due, delayed and waiting deliveries for all receivers, and return how many were cancelled.
 
         The message, its results and its dead letters are kept. So are leased deliveries, which become due again unless
-        they are acknowledged. To cancel those too, repeat the call until `count_results` reports none.
+        they are acknowledged. To cancel those too, repeat the call while any delivery is `leased` or `due`.
         """
         parameters = {"message_id": self._statements.check_key.one(message_id)}
         # The deliveries of another tenant's message are visible if only the messages have a policy.
