@@ -22,7 +22,7 @@ LAYERS = """
     postgres.statement postgres.types postgres.transaction postgres.connect postgres.replication postgres embedded
     tables orm kv nodes messaging raft changefeed retention_sql cache sharding batching
     aio.concurrency aio.postgres sync.concurrency sync.postgres sync.bootstrap
-    schema telemetry health backup sync aio __init__ topology cli testing __main__
+    schema telemetry health backup sync aio __init__ asgi topology cli testing __main__
 """
 """A module may import only from its own layer and from earlier layers. The longest matching prefix names the layer."""
 ORDER = LAYERS.split()

@@ -27,7 +27,7 @@ from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputE
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, distribution, table_lookup
-from mesh_storage.schema.migrations import compatibility, runner
+from mesh_storage.schema.migrations import compatibility, frozen_sql, runner
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import require_session
@@ -252,6 +252,8 @@ def _complete(
             execute(connection, f"UPDATE {version_table} SET version_num = {literals(location.oldest_release)}")
         if manifest.revision >= library_triggers.SINCE:
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
+        if manifest.revision >= frozen_sql.DELIVERY_HINT and "mesh_deliveries" not in location.tables:
+            execute(connection, *frozen_sql.read(frozen_sql.DELIVERY_HINT, "upgrade"))
         if upgrade:
             migrate_for_restore.bring_to(session, connection, catalog.locate(connection), schema.head())
     # Run ANALYZE before the commit, so that it cannot fail after the restore has been committed.

@@ -20,10 +20,13 @@ _OVERLAP = timedelta(seconds=0.25)
 """A statement may read the clock shortly before its transaction gets an id, so successive polls overlap."""
 
 # A snapshot does not list the open transactions from `xmax` onward. `age` counts them without allocating an id.
+POSITION = """
+    statement_timestamp(), pg_postmaster_start_time(), CAST(pg_current_snapshot() AS text),
+    age(CAST(pg_snapshot_xmax(pg_current_snapshot()) AS xid))
+"""
 POLL = statement(
     f"""
-    SELECT statement_timestamp(), pg_postmaster_start_time(), CAST(pg_current_snapshot() AS text),
-        age(CAST(pg_snapshot_xmax(pg_current_snapshot()) AS xid)),
+    SELECT {POSITION},
         ARRAY(
             SELECT receiver FROM mesh_deliveries
             WHERE {STATE_OF_LISTS} IN ('queued', 'leased')

@@ -654,6 +654,14 @@ class MeshStorage(StorageView):
         finally:
             self._pool.last_commit = object()
 
+    def end_long_polls(self) -> None:
+        """Make all waiting and future long polls of this storage and its views return an empty list.
+
+        Call it when your server begins to shut down, for example in a signal handler. Other calls keep working. Under
+        asyncio, call it in the event loop, without `await`.
+        """
+        self._executor.shared.poller.end_all()
+
     def close(self) -> None:
         """Close the storage and its connections.
 

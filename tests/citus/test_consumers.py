@@ -11,6 +11,7 @@ from mesh_storage.errors import UnavailableError
 from mesh_storage.kv.task_schedule import UPTIME_PREFIX
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
+from tests.support.helpers import listening
 from tests.support.processes import eventually
 
 PROMPT_S = 12
@@ -161,3 +162,11 @@ def test_outage_of_one_worker_restarts_the_grace_period_of_a_task(cluster, stora
         finally:
             stop.set()
     running.result()
+
+
+def test_long_polls_share_their_query_under_a_listener(storage, receivers):
+    checkouts = []
+    storage.messages.send(message(receivers[1]), delay=2)
+    with listening("checkout", lambda *_: checkouts.append(1)):
+        assert storage.messages.claim(receivers[1], wait=60)
+    assert len(checkouts) < 7  # The call's own polls would add ten.

@@ -16,7 +16,7 @@ from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
 from tools.archives import extract
 
-RELEASES = {"0.1.0": ("8f5c98c", "0028"), "0.2.0": ("0b23817", "0030")}
+RELEASES = {"0.1.0": ("8f5c98c", "0028"), "0.2.0": ("0b23817", "0030"), "0.3.0": ("3ab972c", "0034")}
 """The commit and head revision of each earlier release, oldest first."""
 COMMIT, HEAD = [*RELEASES.values()][-1]
 PROGRAMS = Path(__file__).parent / "programs"

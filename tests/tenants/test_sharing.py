@@ -90,3 +90,10 @@ def test_sentry_and_opentelemetry_keep_batching(mesh_storage_url, raw):
     rows, transactions = raw.execute("SELECT count(*), count(DISTINCT xmin::text) FROM mesh_state").fetchone()
     assert rows == 100
     assert transactions < 10
+
+
+def test_datadog_keeps_batching(open_storage, mesh_storage_url, raw, monkeypatch):
+    monkeypatch.setattr(ignore, "__module__", "ddtrace.contrib.internal.sqlalchemy.engine")
+    with listening("before_cursor_execute", ignore), open_storage(mesh_storage_url, pool_size=1) as storage:
+        batches.outcomes(storage, [partial(storage.state.put, key, b"") for key in "abc"])
+    assert raw.execute("SELECT count(*), count(DISTINCT xmin::text) FROM mesh_state").fetchone() == (3, 1)

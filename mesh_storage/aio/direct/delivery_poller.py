@@ -2,11 +2,15 @@
 
 The query reads the deliveries that have become due since the previous query, and looks up each receiver once when its
 wait begins. Its cost therefore depends on neither the number of waiting calls nor the backlog of other receivers.
+
+If callers may see different rows, the query is only a hint (see `messaging/due_hint.py`). A call that the hint cannot
+serve, or has woken in vain, is then woken within a budget.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
 from collections.abc import Mapping
@@ -17,9 +21,13 @@ from mesh_storage.aio.concurrency import AsyncAlarms, AsyncSignal, start_detache
 from mesh_storage.aio.direct.due_query import AsyncDueQuery
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.messaging.due_hint import CallerScope, ChecksumIndex
+from mesh_storage.messaging.poll_budget import PollBudget
 from mesh_storage.sharding.shard_map import Placement
 from mesh_storage.util import clock, gc_pacing
 from mesh_storage.util.fork_safety import renew_after_fork
+
+logger = logging.getLogger("mesh_storage")
 
 _INTERVAL_S = 0.1
 _IDLE_S = 1.0
@@ -32,13 +40,21 @@ _WOKEN_AT_ONCE = 250
 class AsyncWaitingClaim(AsyncSignal):
     """One long poll. It has slots, because there may be a hundred thousand of them."""
 
-    __slots__ = ("is_woken", "limit", "receivers")
+    __slots__ = ("is_deferred", "is_woken", "limit", "receivers", "scope")
 
-    def __init__(self, receivers: tuple[str, ...], limit: int) -> None:
+    def __init__(self, receivers: tuple[str, ...], limit: int, scope: CallerScope | None) -> None:
         self.receivers = receivers
         self.limit = limit
+        self.scope = scope
         self.is_woken = False
+        self.is_deferred = False
+        """Whether a delivery may be due, but the call has to wait for its turn in the budget."""
         self.arm()
+
+    def wake(self) -> None:
+        """End the wait, so that the caller claims."""
+        self.is_woken = True
+        self.give()
 
 
 class AsyncDeliveryPoller:
@@ -47,6 +63,8 @@ class AsyncDeliveryPoller:
     def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight) -> None:
         self._pool = pool
         self._in_flight = in_flight
+        self.has_ended = False
+        self._has_warned = False
         self.after_fork()
         renew_after_fork(self)
 
@@ -60,6 +78,7 @@ class AsyncDeliveryPoller:
         self._query = AsyncDueQuery(self._pool, self._lock, self._waiters)
         self._placement: Placement | None = None
         self._worker_queries: dict[int, AsyncDueQuery] = {}
+        self._budget = PollBudget[AsyncWaitingClaim]()
         self._rotation: list[str] = []
         self._idle: set[tuple[str, ...]] = set()
         """The receivers of the waits that have ended without a delivery in the second before `_idle_until`."""
@@ -84,13 +103,16 @@ class AsyncDeliveryPoller:
         try:
             with self._lock:
                 if self._task is None:
-                    self._query = AsyncDueQuery(self._pool, self._lock, self._waiters)
+                    self._query = self._create_query()
                     self._worker_queries = {}
                 self._all.add(waiter)
                 self._idle.discard(waiter.receivers)
                 for name in waiter.receivers:
                     self._waiters.setdefault(name, []).append(waiter)
                     self._query.unchecked[name] = None
+                    if self._query.checksums is not None:
+                        self._query.checksums.add(name)
+                self._defer_if_unseen(waiter)
                 if self._task is not None:
                     return
                 self._task = task
@@ -104,6 +126,8 @@ class AsyncDeliveryPoller:
         with self._lock:
             waiter.give()
             self._all.discard(waiter)
+            if waiter.is_deferred:
+                self._budget.discard(waiter)
             for name in waiter.receivers:
                 waiters = self._waiters.get(name, [])
                 if waiter in waiters:
@@ -111,6 +135,8 @@ class AsyncDeliveryPoller:
                 if not waiters:
                     self._waiters.pop(name, None)
                     self._query.unchecked.pop(name, None)
+                    if self._query.checksums is not None:
+                        self._query.checksums.discard(name)
                     for query in self._worker_queries.values():
                         query.unchecked.pop(name, None)
 
@@ -121,26 +147,79 @@ class AsyncDeliveryPoller:
             self._idle_until = clock.now() + _IDLE_S
         self._idle.add(receivers)
 
+    def end_all(self) -> None:
+        """Make all current and future long polls return."""
+        self.has_ended = True
+        # A signal handler may have interrupted the lock's holder. The next poll then wakes the callers.
+        if self._lock.acquire(timeout=_INTERVAL_S):
+            try:
+                for waiter in self._all:
+                    waiter.wake()
+            finally:
+                self._lock.release()
+
+    def _create_query(self) -> AsyncDueQuery:
+        if self._pool.listeners.allow_sharing():
+            return AsyncDueQuery(self._pool, self._lock, self._waiters)
+        return AsyncDueQuery(self._pool.without_listeners(), self._lock, self._waiters, checksums=ChecksumIndex())
+
+    def _must_stop(self) -> bool:
+        """Return whether to wake all callers. If the listeners have changed, they start another kind of query."""
+        has_right_query = self._pool.listeners.allow_sharing() == (self._query.checksums is None)
+        return self._in_flight.is_closing or self.has_ended or not has_right_query
+
+    def _defer_if_unseen(self, waiter: AsyncWaitingClaim) -> None:
+        """Let a caller poll for itself, unless the shared query is known to see its rows."""
+        scope = waiter.scope
+        query = self._query
+        if query.checksums is None if scope is None else scope.table is not None and scope.table == query.table:
+            return
+        waiter.is_deferred = True
+        self._budget.add(waiter)
+        if scope is not None and scope.table is not None and query.is_known and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "some long polls take turns to query, because the shared query cannot see their deliveries; see "
+                "docs/tenants.md",
+                extra={"event": "private_polls"},
+            )
+
+    def _reassess_waiters(self) -> None:
+        """Adapt to a hint that has begun or ceased to see the deliveries."""
+        self._query.unchecked.update(dict.fromkeys(self._waiters))
+        for waiter in self._all:
+            if not waiter.is_woken:
+                self._budget.discard(waiter)
+                waiter.is_deferred = False
+                self._defer_if_unseen(waiter)
+
     async def _poll_while_needed(self, task: object) -> None:
         started = clock.now()
         with self._in_flight.running():
             while True:
                 started = await _wait_for_next_poll(started)
                 with self._lock:
-                    if self._task is not task or self._in_flight.is_closing:
+                    if self._task is not task or self._must_stop():
                         return
                     if not self._all:
                         self._task = None
                         return
                     self._recheck_some()
                 gc_pacing.note_waiting(task, len(self._all))
-                if not self._pool.listeners.allow_sharing():
-                    return  # `_end` wakes the callers, which then poll for themselves.
-                await self._wake(await self._query.run())
-                if self._query.is_broken:
+                query = self._query
+                table = query.table
+                due = await query.run()
+                if query.table != table:
+                    with self._lock:
+                        self._reassess_waiters()
+                await self._wake(due, query.recent)
+                with self._lock:
+                    for waiter in self._budget.take():
+                        waiter.wake()
+                if query.is_broken:
                     return
-                if self._pool.shard_map is not None:
-                    self._assign_to_workers(task, self._pool.shard_map.receivers)
+                if query.pool.shard_map is not None and (query.checksums is None or query.table is not None):
+                    self._assign_to_workers(task, query.pool.shard_map.receivers)
 
     def _recheck_some(self) -> None:
         self._rotation = self._rotation or [*self._waiters]
@@ -157,7 +236,7 @@ class AsyncDeliveryPoller:
                 self._query.unchecked.update(dict.fromkeys(self._waiters))
             for worker, names in placement.group(self._query.unchecked).items():
                 if worker not in self._worker_queries:
-                    started[worker] = AsyncDueQuery(self._pool, self._lock, self._waiters, anchor=names[0])
+                    started[worker] = AsyncDueQuery(self._query.pool, self._lock, self._waiters, anchor=names[0])
                     self._worker_queries[worker] = started[worker]
                 self._worker_queries[worker].unchecked.update(dict.fromkeys(names))
             self._query.unchecked.clear()
@@ -168,9 +247,9 @@ class AsyncDeliveryPoller:
         started = clock.now()
         with self._in_flight.running():
             while self._task is task and self._is_current(query) and not query.is_broken:
-                if self._in_flight.is_closing or not self._pool.listeners.allow_sharing():
+                if self._must_stop():
                     return
-                await self._wake(await query.run())
+                await self._wake(await query.run(), query.recent)
                 started = await _wait_for_next_poll(started)
 
     def _is_current(self, query: AsyncDueQuery) -> bool:
@@ -181,23 +260,31 @@ class AsyncDeliveryPoller:
         if self._is_current(query):
             self._end(task)
 
-    async def _wake(self, due: Mapping[str, int]) -> None:
+    async def _wake(self, due: Mapping[str, int], recent: set[str]) -> None:
         names = [name for name in due if name in self._waiters]
         for start in range(0, len(names), _WOKEN_AT_ONCE):
             with self._lock:
                 for name in names[start : start + _WOKEN_AT_ONCE]:
-                    self._wake_receiver(name, due[name])
+                    self._wake_receiver(name, due[name], is_new=name in recent)
             await asyncio.sleep(0)
 
-    def _wake_receiver(self, name: str, unassigned: int) -> None:
-        self._query.unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
+    def _wake_receiver(self, name: str, unassigned: int, *, is_new: bool) -> None:
         for waiter in self._waiters.get(name, ()):
-            if unassigned <= 0:
-                break
-            if not waiter.is_woken:
-                unassigned -= waiter.limit
-                waiter.is_woken = True
-                waiter.give()
+            scope = waiter.scope
+            if scope is not None and scope.misled_at is not None:
+                # The delivery may belong to another tenant, and stay due indefinitely.
+                waiter.is_deferred = True
+                if is_new:
+                    self._budget.add_urgent(waiter)
+                else:
+                    self._budget.add(waiter, delay=clock.now() - scope.misled_at)
+            elif not waiter.is_deferred:
+                self._query.unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
+                if unassigned <= 0:
+                    break
+                if not waiter.is_woken:
+                    unassigned -= 0 if scope is not None and scope.is_restricted else waiter.limit
+                    waiter.wake()
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
@@ -206,8 +293,7 @@ class AsyncDeliveryPoller:
             if self._task is task:
                 self._task = None
                 for waiter in self._all:
-                    waiter.is_woken = True
-                    waiter.give()
+                    waiter.wake()
 
 
 async def _wait_for_next_poll(previous_start: float) -> float:

@@ -47,7 +47,7 @@ from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
+from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker, SilentConnection
 from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -101,6 +101,7 @@ class AsyncPool:
         self.listeners = ListenerTracker(self._engine, are_trusted=settings.auto_batch == "always")
         sqlalchemy.event.listen(self._engine, "soft_invalidate", _retire)
         self._lost_at = -math.inf
+        self._silent: AsyncPool | None = None
         self._start_empty()
         renew_after_fork(self)
         if opening is None:
@@ -114,6 +115,14 @@ class AsyncPool:
     def idle(self) -> int:
         """The number of idle connections in the pool."""
         return len(self._idle)
+
+    def without_listeners(self) -> AsyncPool:
+        """Return a second pool, which emits no events. This pool's connections may keep a caller's settings."""
+        if self._silent is None:
+            silent = AsyncPool(self._settings, self.server, None, self.sessions, self._opening)
+            silent.listeners.ignore_all()
+            self._silent = silent
+        return self._silent
 
     def check_caller(self) -> None:
         """Reset the process's pools after a fork that bypassed Python's hooks, and reject a foreign event loop."""
@@ -220,6 +229,8 @@ class AsyncPool:
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         await self._discard_idle()
         await self.workers.close()
+        if self._silent is not None:
+            await self._silent.close()
         await join_owned(self._semaphore)
 
     def after_fork(self) -> None:
@@ -309,6 +320,9 @@ class AsyncPool:
                 entry = await call_sqlalchemy(PoolEntry, self._engine)
             connection = cast("AsyncServerConnection", entry.driver_connection)
             await connection.take_over(self._engine, entry, self.listeners, self._response_timeout)
+            if self.listeners.are_ignored:
+                connection.events.sqlalchemy = SilentConnection(self._engine, entry)
+                connection.events.needs_checkout = False
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline)
         else:

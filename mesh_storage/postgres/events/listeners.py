@@ -22,7 +22,7 @@ _SHAREABLE_EVENTS = {
     *("engine_disposed", "set_engine_execution_options"),
 }
 """The allowlist of events. A listener for any other event could set per-caller state, such as a tenant."""
-_OBSERVERS = ("sentry_sdk.", "opentelemetry.")
+_OBSERVERS = ("sentry_sdk.", "opentelemetry.", "ddtrace.contrib.internal.sqlalchemy.")
 """The allowlist of packages, whose listeners only observe."""
 _LIBRARY = "mesh_storage."
 
@@ -57,10 +57,13 @@ _CONNECTION_CLASS = vars(Connection)
 class ListenerTracker:
     """Tracks the listeners that apply to one engine, including those that are registered later."""
 
+    _snapshot: tuple[Listeners, list[deque[Listener]], list[deque[Listener]], list[deque[Listener]]]
+
     def __init__(self, engine: Any, *, are_trusted: bool) -> None:
         self._engine = engine
         self._dialect = engine.dialect
         self._are_trusted = are_trusted
+        self.are_ignored = False
         self._logged: dict[str, object] = {}
         connection_dispatch = object.__new__(Connection).dispatch
         of_pool = [*_queues(engine.pool.dispatch)]
@@ -95,12 +98,18 @@ class ListenerTracker:
         # Two threads can race here, and `setdefault` lets only one of them win.
         if reason not in self._logged and self._logged.setdefault(reason, token := object()) is token:
             logger.warning(
-                "automatic batching, shared polling and caching are off, because %s could set per-caller state such "
+                "automatic batching and caching are off, because %s could set per-caller state such "
                 "as a tenant; if no listener does, set auto_batch='always'",
                 reason,
                 extra={"event": "sharing_disabled", "listener": reason},
             )
         return False
+
+    def ignore_all(self) -> None:
+        """Detach the engine from the application's listeners. Its connections must be `SilentConnection` objects."""
+        _silence(self._engine, self._engine.pool, self._dialect)
+        self._snapshot = (_NO_LISTENERS, [], [], [])
+        self.are_ignored = True
 
     def has_connect_listeners(self) -> bool:
         """Return whether the application has a listener that may configure new connections."""
@@ -143,11 +152,15 @@ class SilentConnection(Connection):
     has no option to exempt an engine from the listeners on its classes.
     """
 
-    def __init__(self, engine: Any) -> None:
-        for target in (self, engine, engine.pool, engine.dialect):
-            for _, collection in _collections(target.dispatch):
-                collection.parent_listeners = ()
-        super().__init__(engine)
+    def __init__(self, engine: Any, connection: Any = None) -> None:
+        _silence(self, engine, engine.pool, engine.dialect)
+        super().__init__(engine, connection)
+
+
+def _silence(*targets: Any) -> None:
+    for target in targets:
+        for _, collection in _collections(target.dispatch):
+            collection.parent_listeners = ()
 
 
 def _collections(dispatch: Any) -> Iterator[tuple[str, Any]]:

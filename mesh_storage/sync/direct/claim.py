@@ -10,6 +10,7 @@ from typing import Any
 
 from mesh_storage.batching.deliveries import bind_claim
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.messaging.due_hint import PROBE, SCOPE, CallerScope
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -17,9 +18,12 @@ from mesh_storage.sync.concurrency import start, wait_at_most
 from mesh_storage.sync.direct.call import Call, Target
 from mesh_storage.sync.direct.executor import CallExecutor
 from mesh_storage.sync.direct.shared import SharedState
+from mesh_storage.sync.postgres.shards import is_single_server
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.consumer_queue import ConsumerQueue
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables.call_modes import CallMode
+from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
 
@@ -31,18 +35,26 @@ _CHECK_INTERVAL_S = 0.02
 class _ClaimCall(Call):
     """A call whose `args` are the receiver, the limit, the lease and `max_attempts`."""
 
-    __slots__ = ("claimed_separately",)
+    __slots__ = ("claimed_separately", "scope")
 
     claimed_separately: list[Delivery]
+    scope: CallerScope | None
 
     @property
     def mode(self) -> CallMode:
         # In a transaction, an interrupted claim is either rolled back or known.
-        return CallMode.TRANSACTION if self.is_long_poll else CallMode.AUTOCOMMIT
+        return CallMode.TRANSACTION if self.is_long_poll and self.scope is None else CallMode.AUTOCOMMIT
 
     def __call__(self, uow: UnitOfWork) -> list[Delivery]:
         receiver, limit, lease, max_attempts = self.args
+        if (scope := self.scope) is not None:
+            transaction = uow._transaction  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+            if not scope.is_expecting and not _probe(transaction, scope):
+                return []
+            transaction.require_transaction()
         self.claimed_separately = uow.messages.claim(receiver, limit=limit, lease=lease, max_attempts=max_attempts)
+        if scope is not None and not self.claimed_separately:
+            scope.misled_at = scope.misled_at or (now() if scope.is_expecting else None)
         return self.claimed_separately
 
     def leased(self) -> list[Delivery]:
@@ -50,38 +62,57 @@ class _ClaimCall(Call):
         return self.operation.result(self.item, row) if isinstance(row, tuple) else self.claimed_separately
 
 
+def _probe(transaction: Transaction, scope: CallerScope) -> bool:
+    """Record which rows the caller sees, and return whether a delivery may be due. This is cheaper than a claim."""
+    statement = PROBE if is_single_server(transaction) else SCOPE
+    (row,) = transaction.fetch_all(statement, {"receiver": [*scope.receivers]})
+    scope.table, scope.is_restricted, may_be_due = row
+    return bool(may_be_due)
+
+
 def claim_once(
-    storage: object, executor: CallExecutor, target: Target, args: tuple[Any, ...], *, is_long_poll: bool
+    storage: object,
+    executor: CallExecutor,
+    target: Target,
+    args: tuple[Any, ...],
+    *,
+    is_long_poll: bool,
+    scope: CallerScope | None = None,
 ) -> list[Delivery]:
     """Claim without waiting. `args` are the receiver, the limit, the lease and `max_attempts`."""
     call = _ClaimCall(target, "claim", args, {}, bind_claim(*args))
     call.is_long_poll = is_long_poll
     call.claimed_separately = []
+    call.scope = scope
     try:
         return executor.run(storage, None, call)
     except BaseException as error:  # A signal handler may raise any exception.
         is_batched = call.state == "sent" or isinstance(call.outcome, tuple)
         if is_batched or (call.claimed_separately and not isinstance(error, MeshStorageError)):
             executor.shared.in_flight.add(call)
-            releasing = start(executor, _release, executor.shared, call)
+            releasing = start(executor, _release_after_batch, executor.shared, call)
             if not isinstance(error, MeshStorageError):
                 wait_at_most(releasing, GRACE_S)  # After that, the release continues in the background.
         raise
 
 
-def _release(shared: SharedState, call: _ClaimCall) -> None:
-    """Wait for a claim's batch, requeue its deliveries, and restore their attempt counts."""
+def _release_after_batch(shared: SharedState, call: _ClaimCall) -> None:
     try:
         while call.state == "sent":
             time.sleep(_CHECK_INTERVAL_S)
-        if (deliveries := call.leased()) and shared.releases.acquire(_RELEASE_S):
-            try:
-                with shared.pool.acquire(_RELEASE) as transaction:
-                    ConsumerQueue(transaction).release_unstarted(deliveries)
-                    transaction.commit()
-            finally:
-                shared.releases.release()
-    except MeshStorageError as error:  # The leases expire in the normal way.
-        logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
+        release(shared, call.leased())
     finally:
         shared.in_flight.remove(call)
+
+
+def release(shared: SharedState, deliveries: list[Delivery]) -> None:
+    """Requeue deliveries that have not reached their receiver, and restore their attempt counts."""
+    if deliveries and shared.releases.acquire(_RELEASE_S):
+        try:
+            with shared.pool.acquire(_RELEASE) as transaction:
+                ConsumerQueue(transaction).release_unstarted(deliveries)
+                transaction.commit()
+        except MeshStorageError as error:  # The leases expire in the normal way.
+            logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
+        finally:
+            shared.releases.release()

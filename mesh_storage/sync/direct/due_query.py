@@ -7,12 +7,16 @@ from __future__ import annotations
 import logging
 import math
 import threading
+from collections import Counter
 from collections.abc import Collection, Mapping
 from datetime import timedelta
+from typing import Any
 
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError
 from mesh_storage.messaging.due_cursor import MAX_NAMES, POLL, DueCursor
+from mesh_storage.messaging.due_hint import HINT, SCOPE, ChecksumIndex
 from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER
+from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import ShardMap
@@ -25,6 +29,7 @@ from mesh_storage.util import clock
 logger = logging.getLogger("mesh_storage")
 
 _TIMEOUT_S = 2.0
+_HINT_RETRY_S = 1.0
 _CLOCK_SKEW = timedelta(seconds=0.5)
 """How far the coordinator's clock, which dates some deliveries, may be behind a worker's clock."""
 _OPTIONS = TransactionOptions(read_only=True)
@@ -33,13 +38,29 @@ _OPTIONS = TransactionOptions(read_only=True)
 class DueQuery:
     """A repeated query, its position and its latest outcome. `lock` protects `waiting` and `unchecked`."""
 
-    def __init__(self, pool: Pool, lock: threading.Lock, waiting: Collection[str], anchor: str | None = None) -> None:
-        self._pool = pool
+    def __init__(
+        self,
+        pool: Pool,
+        lock: threading.Lock,
+        waiting: Collection[str],
+        anchor: str | None = None,
+        checksums: ChecksumIndex | None = None,
+    ) -> None:
+        self.pool = pool
         self._lock = lock
         self._waiting = waiting
         self._anchor = anchor
         """A receiver on the worker to poll, or None for the server that the pool connects to."""
         self._cursor = DueCursor(timedelta(0) if anchor is None else _CLOCK_SKEW)
+        self.checksums = checksums
+        """The waiting receivers if this query is only a hint, because callers may see different rows."""
+        self.table: int | None = None
+        """The OID of the table in which the hint sees all deliveries, or None while it sees none."""
+        self.is_known = False
+        """Whether `table` is the server's answer, and not merely unknown at first or during an outage."""
+        self.recent: set[str] = set()
+        """The receivers for which the latest query has found new deliveries."""
+        self._paused_until = -math.inf
         self._has_failed = False
         self.unchecked: dict[str, None] = {}
         """The receivers that the next query looks up by name."""
@@ -54,16 +75,25 @@ class DueQuery:
 
     def run(self) -> Mapping[str, int]:
         """Return receivers that have due deliveries, each with a lower bound on the number of those deliveries."""
+        if clock.now() < self._paused_until:
+            return {}
         try:
-            with self._pool.acquire(_OPTIONS) as transaction:
+            with self.pool.acquire(_OPTIONS) as transaction:
                 transaction.connection.deadline = clock.now() + _TIMEOUT_S
                 due = self._fetch(transaction)
         except MeshStorageError as error:
             logger.debug("delivery poll failed", exc_info=error)
-            self.failure = error if self._has_failed or not should_keep_polling(error) else None
+            is_lasting = self._has_failed or not should_keep_polling(error)
+            if self.checksums is None:
+                self.failure = error if is_lasting else None
+            elif is_lasting:  # The callers' own roles and connections may still work.
+                self.table = None
+                self._paused_until = clock.now() + _HINT_RETRY_S
             self._has_failed = True
+            self.is_known = not should_keep_polling(error)
             return {}
         self.failure = None
+        self.is_known = self.checksums is not None
         self.succeeded_at = clock.now()
         self._has_failed = False
         return due
@@ -71,23 +101,44 @@ class DueQuery:
     def _fetch(self, transaction: Transaction) -> Mapping[str, int]:
         shard_map = load_shard_map(transaction)
         if shard_map is not None and self._anchor is None:
+            if self.checksums is not None:  # The workers' queries run with the privileges of the login role.
+                ((table, is_restricted, _),) = transaction.fetch_all(SCOPE)
+                self.table = None if is_restricted else table
             return {}  # A coordinator only provides the map of the shards.
         names = self._take_unchecked(shard_map)
         try:
             if shard_map is not None:
                 return self._fetch_from_worker(transaction, shard_map, names)
+            if self.checksums is not None:
+                return self._fetch_hint(transaction, self.checksums, names)
             (row,) = transaction.fetch_all(POLL, self._cursor.parameters(names))
         except MeshStorageError:
             with self._lock:
                 self.unchecked.update({name: None for name in names if name in self._waiting})
             raise
+        return self._advance(row)
+
+    def _advance(self, row: Row) -> Counter[Any]:
+        self.recent = {*row[-2]}
         return self._cursor.advance(row)
+
+    def _fetch_hint(self, transaction: Transaction, checksums: ChecksumIndex, names: list[str]) -> Mapping[str, int]:
+        row = transaction.fetch_one(HINT, self._cursor.parameters(names))
+        if row is None:
+            self.table = None
+            self._paused_until = clock.now() + _HINT_RETRY_S
+            return {}
+        self.table = row[0]
+        counts = self._advance(row[1:])
+        with self._lock:
+            self.recent = {*checksums.find(row[-2])}
+            return {name: count for checksum, count in counts.items() for name in checksums.find([checksum])}
 
     def _fetch_from_worker(self, transaction: Transaction, shard_map: ShardMap, names: list[str]) -> Mapping[str, int]:
         if shard_map.has_functions:
             parameters = {**self._cursor.parameters(names), "anchor": self._anchor, "limit": MAX_NAMES}
             if row := transaction.fetch_one(worker_calls.POLL, parameters):
-                return self._cursor.advance(row)
+                return self._advance(row)
         # The cursor needs the worker's snapshot, which a query through the coordinator cannot see.
         receivers = self._list_waiting(shard_map)
         rows = transaction.fetch_all(DUE_BY_RECEIVER, {"receiver": receivers, "limit": MAX_ROWS})

@@ -4,34 +4,27 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 from mesh_storage.batching.deliveries import check_claim
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError
+from mesh_storage.messaging.due_hint import CallerScope
 from mesh_storage.messaging.types import Delivery, check_receivers
 from mesh_storage.postgres.connect.client_timeouts import check_open
-from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.direct.call import Target, copy_error
 from mesh_storage.sync.direct.claim import claim_once
 from mesh_storage.sync.direct.delivery_poller import WaitingClaim
 from mesh_storage.sync.direct.due_query import should_keep_polling
 from mesh_storage.sync.direct.executor import CallExecutor
-from mesh_storage.sync.direct.shared import SharedState
-from mesh_storage.sync.repositories.consumer_queue import ConsumerQueue
-from mesh_storage.sync.waiter import Waiter
 from mesh_storage.util.clock import now
 
 _SHORT_WAIT_S = 1.0
 """A shorter wait always begins with a claim, because the wait might end before the next poll."""
 _OUTAGE_WAIT_S = 2.0
 """With `within`, a wait that ends during an outage is extended in steps of this length."""
-_OWN_POLL_S = 0.25
-"""The polling interval of a call that may not use the shared query."""
-_POLLING = TransactionOptions(read_only=True)
 
 
-def long_poll(
+def long_poll(  # noqa: C901 - a helper coroutine would add an object to each waiting call
     storage: object, executor: CallExecutor, target: Target, args: tuple[Any, ...], seconds: float
 ) -> list[Delivery]:
     """Return the first deliveries that can be claimed within `seconds`, or an empty list.
@@ -48,69 +41,45 @@ def long_poll(
     shared.pool.check_caller()
     # Clients usually poll again as soon as a wait ends. Such a call only continues to wait.
     may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(receivers)
-    while True:
-        check_open(closed=shared.in_flight.is_closing)
+    scope: CallerScope | None = None
+    check_open(closed=shared.in_flight.is_closing)
+    while not poller.has_ended:
+        scope = None if shared.pool.listeners.allow_sharing() else scope or CallerScope(receivers)
         failure = None
         try:
-            if may_be_due and (deliveries := claim_once(storage, executor, target, args, is_long_poll=True)):
-                return deliveries
+            if may_be_due or scope is not None:
+                deliveries = claim_once(storage, executor, target, args, is_long_poll=True, scope=scope)
+                if deliveries:
+                    return deliveries
         except MeshStorageError as error:
             if not should_keep_polling(error):
                 raise
             # A view's timeout limits one claim, and does not show that the server is unavailable.
             is_own_timeout = isinstance(error, StorageTimeoutError) and executor.options.timeout is not None
             failure = None if is_own_timeout else copy_error(error)
-        if not shared.pool.listeners.allow_sharing():
-            if may_be_due := _wait_alone(shared, receivers, until, retry_until, failure):
-                continue
-            return []
+        if scope is not None and failure is None and now() >= until:
+            break
         waiting_since = now()
-        waiter = WaitingClaim(receivers, limit)
+        waiter = WaitingClaim(receivers, limit, scope)
         try:
             poller.add(waiter)
             waiter.wait(poller.alarms, until)
         finally:
             poller.remove(waiter)
+        if poller.has_ended:
+            break
         check_open(closed=shared.in_flight.is_closing)
-        may_be_due = waiter.is_woken and (failure is None or now() < until)
+        if scope is not None:
+            scope.is_expecting = waiter.is_woken and not waiter.is_deferred
+        must_look = waiter.is_woken or waiter.is_deferred  # A call whose turn has not come looks once before it ends.
+        may_be_due = must_look and (failure is None or now() < until)
         query = poller.find_query(receivers)
-        failure = query.failure or (failure if query.succeeded_at < waiting_since or waiter.is_woken else None)
+        failure = query.failure or (failure if query.succeeded_at < waiting_since or must_look else None)
         if failure is not None and not (may_be_due and should_keep_polling(failure)):
             if not should_keep_polling(failure) or now() >= retry_until:
                 raise copy_error(failure)
             until = min(now() + _OUTAGE_WAIT_S, retry_until)
         elif not may_be_due:
             poller.note_idle(receivers)
-            return []
-
-
-def _wait_alone(
-    shared: SharedState,
-    receivers: tuple[str, ...],
-    until: float,
-    retry_until: float,
-    failure: MeshStorageError | None,
-) -> bool:
-    """Poll in the caller's context. Return True when a delivery may be due, or False at the time `until`."""
-    waiter = Waiter(shared.pool, _OWN_POLL_S)
-    pause = _OWN_POLL_S
-    while (remaining := (until if failure is None else retry_until) - now()) > 0:
-        time.sleep(min(pause, remaining))
-        check_open(closed=shared.in_flight.is_closing)
-        try:
-            if waiter.should_query():
-                with shared.pool.acquire(_POLLING) as transaction:
-                    is_due, valid_until = ConsumerQueue(transaction).next_due([*receivers])
-                    transaction.commit()
-                if is_due:
-                    return True
-                waiter.mark_valid(valid_until)
-            failure = None
-        except MeshStorageError as error:
-            if not should_keep_polling(error):
-                raise
-            failure = copy_error(error)
-        pause = waiter.next_delay
-    if failure is not None:
-        raise failure
-    return False
+            break
+    return []

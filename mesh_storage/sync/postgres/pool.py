@@ -33,7 +33,7 @@ from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
+from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker, SilentConnection
 from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -103,6 +103,7 @@ class Pool:
         self.listeners = ListenerTracker(self._engine, are_trusted=settings.auto_batch == "always")
         sqlalchemy.event.listen(self._engine, "soft_invalidate", _retire)
         self._lost_at = -math.inf
+        self._silent: Pool | None = None
         self._start_empty()
         renew_after_fork(self)
         if opening is None:
@@ -116,6 +117,14 @@ class Pool:
     def idle(self) -> int:
         """The number of idle connections in the pool."""
         return len(self._idle)
+
+    def without_listeners(self) -> Pool:
+        """Return a second pool, which emits no events. This pool's connections may keep a caller's settings."""
+        if self._silent is None:
+            silent = Pool(self._settings, self.server, None, self.sessions, self._opening)
+            silent.listeners.ignore_all()
+            self._silent = silent
+        return self._silent
 
     def check_caller(self) -> None:
         """Reset the process's pools after a fork that bypassed Python's hooks, and reject a foreign event loop."""
@@ -222,6 +231,8 @@ class Pool:
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         self._discard_idle()
         self.workers.close()
+        if self._silent is not None:
+            self._silent.close()
         join_owned(self._semaphore)
 
     def after_fork(self) -> None:
@@ -311,6 +322,9 @@ class Pool:
                 entry = call_sqlalchemy(PoolEntry, self._engine)
             connection = cast("ServerConnection", entry.driver_connection)
             connection.take_over(self._engine, entry, self.listeners, self._response_timeout)
+            if self.listeners.are_ignored:
+                connection.events.sqlalchemy = SilentConnection(self._engine, entry)
+                connection.events.needs_checkout = False
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline)
         else:
