@@ -103,6 +103,7 @@ nav:
           - types: reference/types.md
           - schema: reference/schema.md
           - backup: reference/backup.md
+          - asgi: reference/asgi.md
           - topology: reference/topology.md
           - testing: reference/testing.md
       - Data and configuration:

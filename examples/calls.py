@@ -330,6 +330,7 @@ def coordination(storage: MeshStorage) -> None:
         print(dict(mirror.items()))
         print(mirror.snapshot().get("leader"))
         print(mirror.wait(timeout=0.1))
+    storage.end_long_polls()
 
 
 def operations(storage: MeshStorage) -> None:

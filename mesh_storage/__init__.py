@@ -229,7 +229,7 @@ if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` wo
         """Import a public name lazily on first access, so that `mesh-storage --help` starts quickly."""
         from importlib import import_module
 
-        if name in _MODULES:
+        if name in (*_MODULES, "asgi"):
             return import_module(f"{__name__}.{name}")
         if name in __all__:
             for module in [_OF[name]] if name in _OF else _MODULES:

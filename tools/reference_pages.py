@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import mesh_storage
-from mesh_storage import backup, schema, testing, topology
+from mesh_storage import asgi, backup, schema, testing, topology
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.pickle_compat import SOURCE_MODULES
 from mesh_storage.retention_sql import Maintained
@@ -287,6 +287,7 @@ def pages() -> dict[str, str]:
         "cache": [part for name, kind in CACHED.items() for part in described(name, kind, needs_example=True)],
         "types": [aliases(), *(part for kind in types for part in described(kind.__name__.lower(), kind))],
         "schema": module(schema),
+        "asgi": module(asgi),
         "backup": module(backup),
         "topology": module(topology),
         "testing": module(testing),

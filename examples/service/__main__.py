@@ -39,7 +39,7 @@ async def main() -> int:
         failed.set()
         server.should_exit = True
 
-    # The shutdown timeout cancels long polls, which would otherwise delay the exit by up to 30 seconds.
+    # After a failed background task, no signal ends the long polls, so the shutdown timeout cancels them.
     config = uvicorn.Config(create_app(on_failure=end), port=given.port, access_log=False, timeout_graceful_shutdown=3)
     server = uvicorn.Server(config)
     acting = [act(server, f"http://127.0.0.1:{given.port}")] if given.play else []

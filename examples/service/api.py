@@ -8,11 +8,10 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Body, Depends, HTTPException, Query, Request, Response, status
 from pydantic import BaseModel, Field
 
-from mesh_storage import JSON, Mesh, Message, Node, Route
+from mesh_storage import JSON, Mesh, Message, Node, Route, asgi
 from mesh_storage.aio import AsyncMeshStorage, AsyncMirror
 from service import arrivals
 from service.background import PREFIX
-from service.long_poll import claim_while_connected
 from service.overview import overview
 from service.routing import DOWN, LONGEST_LATENCY_MS, UP, follow, table_key
 
@@ -118,7 +117,7 @@ async def claim_commands(
     node_id: NodeId, request: Request, storage: Storage, wait: Annotated[int, Query(le=30)] = 30
 ) -> dict[str, str]:
     """Wait up to `wait` seconds for a command, and return it by receipt. It is delivered again unless acknowledged."""
-    deliveries = await claim_while_connected(request, storage, node_id, wait)
+    deliveries = await asgi.long_poll(storage, request.receive, node_id, wait=wait)
     return {delivery.receipt: delivery.message.content.decode(errors="replace") for delivery in deliveries}
 
 

@@ -26,6 +26,7 @@ from mesh_storage import (
     MissingReferenceError,
     NotFoundError,
     Telemetry,
+    asgi,
 )
 from mesh_storage.aio import AsyncMeshStorage
 from service.api import router
@@ -64,7 +65,8 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
             app.state.config = config
             works = [stand_for_leader(storage, name), *workers(storage, config)]
             async with running(*works, on_failure=app.state.on_failure):
-                yield
+                with asgi.end_polls_on_signal(storage):
+                    yield
     meters.shutdown()
 
 

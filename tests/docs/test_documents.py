@@ -191,7 +191,7 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl"), reason="the example needs curl")
 def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None:
-    service, start, device, calls = [block for block in RUNNABLE if block.document == "long-polling.md"]
+    service, start, device, calls, _ = [block for block in RUNNABLE if block.document == "long-polling.md"]
     save_program(service, tmp_path)
     environment = {**os.environ, "UVICORN_PORT": "0"}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

@@ -1,65 +1,80 @@
-"""Tests that the long polls of the example service and of the manual leave a disconnected client's command queued."""
+"""The manual's HTTP service with tokens, through an outage and a shutdown."""
 
-import asyncio
-import runpy
-from types import SimpleNamespace
+import os
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
-from fastapi import Request
 
-from mesh_storage.aio import AsyncMeshStorage
-from tests.docs.test_documents import BLOCKS
-from tests.examples.conftest import EXAMPLES
-from tests.support.helpers import ids, message
+from tests.docs.test_documents import BLOCKS, save_program
+from tests.support.processes import eventually
+from tests.support.tcp_proxy import relayed
 
+pytestmark = pytest.mark.slow
 
-def load_recipe():
-    (block,) = [block for block in BLOCKS if "def claim_while_connected" in block.text]
-    names = {}
-    exec(block.text, names)  # noqa: S102
-    return names
+OPERATOR = {"authorization": "Bearer hush"}
 
 
-def load_example():
-    return runpy.run_path(str(EXAMPLES / "service" / "long_poll.py"))
+@pytest.fixture
+def relay(mesh_storage_url, tmp_path):
+    with relayed(mesh_storage_url, tmp_path) as relay:
+        yield relay
 
 
-@pytest.mark.parametrize("load", [load_recipe, load_example])
-@pytest.mark.parametrize(("moment", "wait"), [("before", 30), ("after", 30), ("before", 0)])
-def test_disconnected_client_leaves_command_for_next_poll(mesh_storage_url, load, moment, wait):
-    async def main():
-        events = asyncio.Queue()
-        events.put_nowait({"type": "http.request"})
-        async with AsyncMeshStorage.open(mesh_storage_url) as storage, asyncio.timeout(20):
-
-            async def claim(receiver, wait):
-                if moment == "before":
-                    events.put_nowait({"type": "http.disconnect"})
-                deliveries = await storage.messages.claim(receiver, wait=wait)
-                events.put_nowait({"type": "http.disconnect"})
-                return deliveries
-
-            if moment == "after" or not wait:
-                await storage.messages.send(message(1))
-            observed = SimpleNamespace(messages=SimpleNamespace(claim=claim, nack=storage.messages.nack))
-            request = Request({"type": "http"}, events.get)
-            assert await load()["claim_while_connected"](request, observed, "b", wait) == []
-            await storage.messages.send(message(1))
-            assert ids(await storage.messages.claim("b")) == ["m-1"]
-
-    asyncio.run(main())
+@pytest.fixture
+def service(relay, tmp_path):
+    for block in BLOCKS:
+        if (block.document, block.language) == ("long-polling.md", "python"):
+            save_program(block, tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "uvicorn", "secured:app", "--fd", str(listener.fileno())],
+            cwd=tmp_path,
+            env={**os.environ, "MESH_STORAGE_URL": relay.url, "OPERATOR_KEY": "hush"},
+            pass_fds=[listener.fileno()],
+        )
+        address = f"http://127.0.0.1:{listener.getsockname()[1]}"
+    with process, httpx.Client(base_url=address, timeout=60, trust_env=False) as client:
+        yield process, client
+        process.kill()
 
 
-def test_recipe_returns_command_to_connected_client(mesh_storage_url):
-    async def main():
-        app = load_recipe()["app"]
-        client = httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1")
-        async with AsyncMeshStorage.open(mesh_storage_url) as storage, client:
-            app.state.storage = storage
-            await storage.messages.send(message(1, content=b"reboot"))
-            ((receipt, command),) = (await client.post("/devices/b/commands/claim")).json().items()
-            assert command == "reboot"
-            assert await storage.messages.ack(receipt)
+def enroll(client, name):
+    """Return a device's path and headers."""
+    enrolled = client.post("/devices", params={"name": name, "ip_address": "10.0.0.1"}, headers=OPERATOR).json()
+    return f"/devices/{enrolled['device']}", {"authorization": f"Bearer {enrolled['token']}"}
 
-    asyncio.run(main())
+
+def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
+    _, client = service
+    _, revoked = enroll(client, "gw-1")
+    path, own = enroll(client, "gw-1")
+    _, foreign = enroll(client, "gw-2")
+    for headers in ({}, revoked, foreign):
+        for route in (f"{path}/commands/claim", f"{path}/commands", f"{path}/state", "/devices"):
+            assert client.post(route, json={}, headers=headers).status_code == 401
+    command_id = client.post(f"{path}/commands", content="reboot", headers=OPERATOR).text
+    (receipt,) = client.post(f"{path}/commands/claim", headers=own).json()
+    relay.stop()
+    assert client.post(f"{path}/state", json={}, headers=own).status_code == 503
+    relay.start()
+    for given, result, status in ((receipt, "up", 200), (receipt, "down", 409), ("nonsense", "up", 422)):
+        assert client.post(f"{path}/results/{given}", content=result, headers=own).status_code == status
+    assert [*client.get(f"/commands/{command_id}", headers=OPERATOR).json().values()] == [["done", "up"]]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_ends_a_waiting_poll_with_an_empty_response(service, raw, number):
+    process, client = service
+    path, own = enroll(client, "gw-1")
+    polling = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query ~ 'pg_snapshot_[x]max'"
+    with ThreadPoolExecutor(1) as thread:
+        poll = thread.submit(client.post, f"{path}/commands/claim", headers=own)
+        assert eventually(lambda: raw.execute(polling).fetchall())
+        process.send_signal(number)
+        process.wait(20)  # The poll would last for 30 s.
+    assert (poll.result().status_code, poll.result().json()) == (200, {})

@@ -1,0 +1,110 @@
+"""Long polls that end when their HTTP client disconnects or their server shuts down, for any ASGI framework."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from mesh_storage.aio import AsyncMeshStorage, AsyncStorageView
+from mesh_storage.aio.concurrency import run_to_end
+from mesh_storage.aio.direct.claim import release
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.messaging.types import LEASE, Delivery
+from mesh_storage.util.durations import Duration
+
+__all__ = ["end_polls_on_signal", "long_poll"]
+
+
+async def long_poll(  # noqa: C901
+    storage: AsyncStorageView,
+    receive: Callable[[], Awaitable[Mapping[str, Any]]],
+    receiver: str | Iterable[str],
+    wait: Duration | None = 30,
+    *,
+    limit: int = 1,
+    lease: Duration = LEASE,
+    max_attempts: int = 10,
+) -> list[Delivery]:
+    """Wait for deliveries like `messages.claim`, but return an empty list as soon as the client disconnects.
+
+    Deliveries that were claimed for a disconnected client are requeued without counting an attempt.
+
+    Args:
+        storage: An async storage, or one of its views.
+        receive: The request's ASGI callable, such as `request.receive` in FastAPI. Read the request's body first if
+            you need it, because this function discards it.
+        receiver: One receiver name, or up to 10,000 names.
+        wait: How long to wait for a delivery.
+        limit: The maximum number of deliveries to claim.
+        lease: The time that the client has to settle them.
+        max_attempts: The number of unacknowledged claims after which a delivery is dead-lettered.
+
+    Raises:
+        InvalidInputError: An argument is invalid. The error names the argument.
+    """
+    if not isinstance(storage, AsyncStorageView):
+        raise InvalidInputError(f"storage must be an AsyncMeshStorage, not {type(storage).__name__}", field="storage")
+    if not callable(receive):
+        raise InvalidInputError("receive must be the ASGI callable, such as request.receive", field="receive")
+    # The claim runs in the caller's task, because each further task of a waiting request slows the garbage collector.
+    timeout = asyncio.timeout(None)
+    may_cancel = bool(wait)  # Only a long poll requeues its deliveries when it is cancelled.
+
+    async def wait_for_disconnect() -> None:
+        try:
+            while not (await receive())["type"].endswith(".disconnect"):
+                pass
+        finally:
+            if may_cancel:
+                timeout.reschedule(0)
+
+    disconnect = asyncio.create_task(wait_for_disconnect())
+    unsent: list[Delivery] = []
+    try:
+        async with timeout:
+            unsent = await storage.messages.claim(
+                receiver, limit=limit, lease=lease, max_attempts=max_attempts, wait=wait
+            )
+            if unsent:
+                await asyncio.sleep(0)  # Notice a disconnect that has arrived together with the deliveries.
+        if not disconnect.done():
+            deliveries, unsent = unsent, []
+            return deliveries
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+    finally:
+        may_cancel = False
+        disconnect.cancel()
+        if unsent:
+            await run_to_end(release, storage._executor.shared, unsent)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    disconnect.result()
+    return []
+
+
+@contextmanager
+def end_polls_on_signal(storage: AsyncMeshStorage) -> Generator[None]:
+    """Call `storage.end_long_polls()` on SIGTERM or SIGINT during the block, and then the server's signal handler.
+
+    Use it around the `yield` of your lifespan. Code after that `yield` would come too late, because a server first
+    waits for its open requests. Outside the main thread, as under a test client, this function does nothing.
+    """
+    loop = asyncio.get_running_loop()
+
+    def handle(previous: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
+        loop.call_soon_threadsafe(storage.end_long_polls)
+        previous(number, frame)
+
+    with ExitStack() as handlers:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            # Without a handler, the signal is ignored or ends the process at once.
+            if callable(previous := signal.getsignal(number)) and threading.current_thread() is threading.main_thread():
+                signal.signal(number, partial(handle, previous))
+                handlers.callback(signal.signal, number, previous)
+        yield

@@ -1,0 +1,70 @@
+"""Long polls that follow the connection of an ASGI client."""
+
+import asyncio
+
+import pytest
+
+from mesh_storage import asgi
+from mesh_storage.aio import AsyncMeshStorage
+from tests.support.helpers import ids, listening, message, refused
+
+DISCONNECT = {"type": "http.disconnect"}
+
+
+@pytest.fixture
+def run(mesh_storage_url):
+    async def serve(handle):
+        events = asyncio.Queue()
+        events.put_nowait({"type": "http.request"})
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage, asyncio.timeout(60):
+            await handle(storage, events)
+            assert not asyncio.current_task().cancelling()
+
+    return lambda handle: asyncio.run(serve(handle))
+
+
+def test_connected_client_gets_deliveries_with_the_options_of_claim(run):
+    async def handle(storage, events):
+        assert await asgi.long_poll(storage, events.get, "b", wait=0.01) == []
+        await storage.messages.send_many(map(message, (1, 2, 3)), delay=0.1)
+        view = storage.with_options(timeout=30)
+        assert ids(await asgi.long_poll(view, events.get, ["a", "b"], limit=2, lease=60)) == ["m-1", "m-2"]
+        with refused("limit"):
+            await asgi.long_poll(storage, events.get, "b", limit=0)
+        with refused("receive"):
+            await asgi.long_poll(storage, events, "b")
+
+    run(handle)
+
+
+@pytest.mark.parametrize("wait", [0, 3600])
+@pytest.mark.parametrize("moment", ["at the start", "without a command", "after the claim"])
+def test_disconnected_client_leaves_its_command_and_uses_no_attempt(run, moment, wait):
+    async def handle(storage, events):
+        def disconnect(_connection, _cursor, statement, *_):
+            if "claimed AS" in statement:
+                events.put_nowait(DISCONNECT)
+
+        if moment == "at the start":
+            events.put_nowait(DISCONNECT)
+        if moment != "without a command":
+            await storage.messages.send(message(1))
+        with listening("after_cursor_execute", disconnect):
+            assert await asgi.long_poll(storage, events.get, "b", wait=wait, lease=3600) == []
+        await storage.messages.send(message(1))
+        assert [delivery.attempts for delivery in await storage.messages.claim("b", wait=30)] == [1]
+
+    run(handle)
+
+
+def test_cancellation_and_errors_of_receive_reach_the_caller(run):
+    async def fail():
+        raise ConnectionError
+
+    async def handle(storage, events):
+        with pytest.raises(ConnectionError):
+            await asgi.long_poll(storage, fail, "b", wait=3600)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(asgi.long_poll(storage, events.get, "b", wait=3600), 0.05)
+
+    run(handle)
