@@ -14,10 +14,17 @@ from mesh_storage.messaging.due_cursor import MAX_NAMES, POSITION
 from mesh_storage.messaging.sql.common import statement
 
 HINT = statement(
-    f"SELECT queue, {POSITION}, recent, looked_up FROM mesh_delivery_hint(:floor, :receiver, {MAX_NAMES})",
+    f"""
+    SELECT queue, NOT EXISTS (SELECT FROM pg_class WHERE relname = 'mesh_deliveries' AND oid <> queue),
+        {POSITION}, recent, looked_up
+    FROM mesh_delivery_hint(:floor, :receiver, {MAX_NAMES})
+    """,
     receiver="text[]",
 )
-"""Selects the table's OID and the columns of `POLL`, with checksums for receivers. It has no row if rows are hidden."""
+"""Selects the table's OID, whether its name is unique, and the columns of `POLL` with checksums in place of receivers.
+
+It returns no row if deliveries may be hidden from it.
+"""
 _TABLE = "CAST(CAST('mesh_deliveries' AS regclass) AS oid)"
 _SCOPE = f"""
     {_TABLE}, row_security_active({_TABLE}) OR row_security_active(CAST('mesh_messages' AS regclass))

@@ -105,7 +105,10 @@ def test_call_whose_turn_never_comes_looks_before_it_ends(storage, raw, monkeypa
     assert ids(poll(storage, "red", wait=0.4)()) == ["red/gw"]
 
 
-def test_tenant_with_its_own_schema_gets_its_message(open_storage, mesh_storage_url, raw):
+@pytest.mark.parametrize("crowd", [100, -1], ids=["idle", "crowded"])
+def test_tenant_with_its_own_schema_gets_its_message(open_storage, mesh_storage_url, raw, monkeypatch, crowd):
+    for api in ("aio", "sync"):
+        monkeypatch.setattr(f"mesh_storage.{api}.direct.delivery_poller._CROWD", crowd)
     raw.execute("CREATE SCHEMA red")
     for table in ("mesh_messages", "mesh_deliveries"):
         raw.execute(f"CREATE TABLE red.{table} (LIKE {table} INCLUDING ALL)")

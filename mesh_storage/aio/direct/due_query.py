@@ -54,6 +54,8 @@ class AsyncDueQuery:
         """The waiting receivers if this query is only a hint, because callers may see different rows."""
         self.table: int | None = None
         """The OID of the table in which the hint sees all deliveries, or None while it sees none."""
+        self.is_only_table = False
+        """Whether no other schema has such a table, so that all callers must be using this one."""
         self.is_known = False
         """Whether `table` is the server's answer, and not merely unknown at first or during an outage."""
         self.recent: set[str] = set()
@@ -128,8 +130,8 @@ class AsyncDueQuery:
             self.table = None
             self._paused_until = clock.now() + _HINT_RETRY_S
             return {}
-        self.table = row[0]
-        counts = self._advance(row[1:])
+        self.table, self.is_only_table = row[:2]
+        counts = self._advance(row[2:])
         with self._lock:
             self.recent = {*checksums.find(row[-2])}
             return {name: count for checksum, count in counts.items() for name in checksums.find([checksum])}

@@ -38,14 +38,16 @@ async def long_poll(  # noqa: C901 - a helper coroutine would add an object to e
     retry_until = until + (executor.within or 0.0)
     shared.pool.check_caller()
     # Clients usually poll again as soon as a wait ends. Such a call only continues to wait.
-    may_be_due = seconds < _SHORT_WAIT_S or executor.options.replica or not poller.was_idle(receivers)
+    may_be_due = (
+        seconds < _SHORT_WAIT_S or executor.options.replica or not (poller.was_idle(receivers) or poller.is_crowded())
+    )
     scope: CallerScope | None = None
     check_open(closed=shared.in_flight.is_closing)
     while not poller.has_ended:
         scope = None if shared.pool.listeners.allow_sharing() else scope or CallerScope(receivers)
         failure = None
         try:
-            if may_be_due or scope is not None:
+            if may_be_due:
                 deliveries = await claim_once(storage, executor, target, args, is_long_poll=True, scope=scope)
                 if deliveries:
                     return deliveries

@@ -33,6 +33,7 @@ logger = logging.getLogger("mesh_storage")
 
 _INTERVAL_S = 0.1
 _IDLE_S = 1.0
+_CROWD = 100
 _RECHECKED = 10
 """The number of waiting receivers that each poll looks up again, to find rows that were restored or backdated."""
 _WOKEN_AT_ONCE = 250
@@ -66,7 +67,7 @@ class DeliveryPoller:
         self._pool = pool
         self._in_flight = in_flight
         self.has_ended = False
-        self._has_warned = False
+        self._has_private_polls = False
         self.after_fork()
         renew_after_fork(self)
 
@@ -90,6 +91,13 @@ class DeliveryPoller:
     def was_idle(self, receivers: tuple[str, ...]) -> bool:
         """Return whether a wait for these receivers has just ended, so that a claim would probably find nothing."""
         return receivers in self._idle and clock.now() < self._idle_until
+
+    def is_crowded(self) -> bool:
+        """Return whether so many calls are running that a new long poll should leave its first look to the hint.
+
+        When a fleet reconnects, its unbatched first claims would delay the claims that have a delivery by seconds.
+        """
+        return len(self._in_flight.callers) > _CROWD and not self._pool.listeners.allow_sharing()
 
     def find_query(self, receivers: tuple[str, ...]) -> DueQuery:
         """Return the query whose outcome applies to a wait. A permanent error wins, and then the latest success."""
@@ -174,12 +182,18 @@ class DeliveryPoller:
         """Let a caller poll for itself, unless the shared query is known to see its rows."""
         scope = waiter.scope
         query = self._query
-        if query.checksums is None if scope is None else scope.table is not None and scope.table == query.table:
+        if scope is None:
+            is_seen = query.checksums is None
+        elif scope.table is None:
+            is_seen = query.table is not None and query.is_only_table and not self._has_private_polls
+        else:
+            is_seen = scope.table == query.table
+        if is_seen:
             return
         waiter.is_deferred = True
         self._budget.add(waiter)
-        if scope is not None and scope.table is not None and query.is_known and not self._has_warned:
-            self._has_warned = True
+        if scope is not None and scope.table is not None and query.is_known and not self._has_private_polls:
+            self._has_private_polls = True
             logger.warning(
                 "some long polls take turns to query, because the shared query cannot see their deliveries; see "
                 "docs/tenants.md",
@@ -209,9 +223,9 @@ class DeliveryPoller:
                     self._recheck_some()
                 gc_pacing.note_waiting(task, len(self._all))
                 query = self._query
-                table = query.table
+                coverage = query.table, query.is_only_table
                 due = query.run()
-                if query.table != table:
+                if (query.table, query.is_only_table) != coverage:
                     with self._lock:
                         self._reassess_waiters()
                 self._wake(due, query.recent)
@@ -279,7 +293,7 @@ class DeliveryPoller:
                     self._budget.add_urgent(waiter)
                 else:
                     self._budget.add(waiter, delay=clock.now() - scope.misled_at)
-            elif not waiter.is_deferred:
+            elif scope is None or scope.table in (None, self._query.table):
                 self._query.unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
                 if unassigned <= 0:
                     break
