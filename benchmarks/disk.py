@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import itertools
 import json
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import fmean
 
 from ulid import ULID
 
@@ -25,22 +25,41 @@ _BATCH = 1_000
 _CLAIMED = 50
 _TASKS = 256
 _NODES = 50_000
+_HISTORY = 200
+"""Stored messages per node. From about 100, each node writes to its own page in both indexes on the receiver."""
+_STEP_S = 30
+_CHECKPOINT_S = 300
+_SERVER = ("checkpoint_timeout=1d", "max_wal_size=100GB", "shared_buffers=1GB")  # No automatic checkpoints.
 _DAY_S = 86_400
 _GIB = 2**30
+
+# The indexes stay in place, because rebuilding them would leave fuller pages than a service does.
+_STORE_HISTORY = """
+    INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
+    SELECT lpad((turn * %(count)s::int + position)::text, 26, '0'), 'api', node, %(content)s, 1700000000 + turn, true
+    FROM (SELECT %(turn)s::int AS turn) AS turns, unnest(%(nodes)s::text[]) WITH ORDINALITY AS fleet (node, position)
+"""
 
 
 @dataclass(frozen=True)
 class Measured:
-    """The measured storage cost."""
+    """The storage cost in bytes. WAL assumes a checkpoint every 5 minutes, or every 30 s for `frequent` figures."""
 
     node_bytes: float
-    """The size in bytes of a node and its state, including indexes."""
+    """The size of a node and its state, including indexes."""
     message_bytes: float
-    """The stored size in bytes of a delivered message with 129 bytes of content, including indexes."""
+    """The size of a delivered message with 129 bytes of content, including indexes."""
+    result_bytes: float
+    stored: int
+    """The number of old messages behind `message_wal`."""
     heartbeat_wal: float
-    """Bytes of WAL written per heartbeat."""
+    heartbeat_wal_frequent: float
     message_wal: float
-    """Bytes of WAL written per message, from sending to acknowledgment."""
+    """The WAL for sending a message, claiming it, and acknowledging it with a result."""
+    message_wal_frequent: float
+    empty_wal: float
+    """The same as `message_wal`, without old messages."""
+    empty_wal_frequent: float
 
 
 @dataclass(frozen=True)
@@ -59,8 +78,8 @@ class Load:
         return cls(nodes, nodes / heartbeat_s, nodes * messages_a_minute / 60)
 
 
-def measure(database: Database, seconds: float) -> Measured:
-    """Measure heartbeats and messages for `seconds` each, starting with empty tables and a fresh checkpoint."""
+def measure(database: Database, seconds: float, stored: int) -> Measured:
+    """Measure the size of the messages sent in `seconds`, and the WAL without and with `stored` old messages."""
     storage = database.storage
 
     node_ids: list[str] = []
@@ -85,46 +104,73 @@ def measure(database: Database, seconds: float) -> Measured:
     for start in range(0, _NODES, _BATCH):
         register(range(start, start + _BATCH))
     node_bytes = _size(database, "nodes", "mesh_node_state") / _NODES
-    heartbeat_wal = asyncio.run(_heartbeats(database, node_ids, seconds))
     before = _size(database, "mesh_messages")
-    message_wal = _repeat(database, deliver, seconds)
-    message_bytes = (_size(database, "mesh_messages") - before) / storage.messages.count()
-    return Measured(node_bytes, message_bytes, heartbeat_wal, message_wal)
-
-
-async def _heartbeats(database: Database, node_ids: Sequence[str], seconds: float) -> float:
-    """Make one direct call per heartbeat, and return the WAL bytes per heartbeat."""
-    # Nodes do not report in the order of their rows.
-    names = itertools.cycle(random.sample(node_ids, len(node_ids)))
-
-    async def caller(deadline: float) -> int:
-        done = 0
-        while time.perf_counter() < deadline:
-            await storage.node_states.put(next(names), NODE_STATE)
-            done += 1
-        return done
-
-    async def run(duration: float) -> int:
-        deadline = time.perf_counter() + duration
-        return sum(await asyncio.gather(*(caller(deadline) for _ in range(_TASKS))))
-
-    async with AsyncMeshStorage.open(database.url) as storage:
-        await run(seconds / 10)  # Open the connections and prepare the statements.
-        wal = _wal(database)
-        done = await run(seconds)
-        return (_wal(database) - wal) / done
-
-
-def _repeat(database: Database, work: Callable[[], None], seconds: float) -> float:
-    """Repeat `work`, which handles one batch, and return the WAL bytes per item."""
-    work()
-    wal = _wal(database)
     deadline = time.perf_counter() + seconds
-    done = 0
-    while not done or time.perf_counter() < deadline:
-        work()
-        done += _BATCH
-    return (_wal(database) - wal) / done
+    deliver()
+    while time.perf_counter() < deadline:
+        deliver()
+    message_bytes = (_size(database, "mesh_messages") - before) / storage.messages.count()
+
+    fleet = node_ids[: stored // _HISTORY]
+    _replace_history(database, fleet, 0)
+    _, empty = asyncio.run(_play_checkpoints(database, fleet, 1))
+    _replace_history(database, fleet, stored // len(fleet))
+    stored = storage.messages.count()
+    heartbeats, messages = asyncio.run(_play_checkpoints(database, fleet, 2))
+    steps = _CHECKPOINT_S // _STEP_S
+    return Measured(
+        node_bytes=node_bytes,
+        message_bytes=message_bytes,
+        result_bytes=_size(database, "mesh_outcomes") / (storage.messages.count() - stored),
+        stored=stored,
+        heartbeat_wal=fmean(heartbeats),
+        heartbeat_wal_frequent=fmean(heartbeats[::steps]),
+        message_wal=fmean(messages),
+        message_wal_frequent=fmean(messages[::steps]),
+        empty_wal=fmean(empty),
+        empty_wal_frequent=empty[0],
+    )
+
+
+def _replace_history(database: Database, fleet: Sequence[str], per_node: int) -> None:
+    with database.connection(autocommit=True) as connection:
+        connection.execute("TRUNCATE mesh_messages, mesh_deliveries, mesh_outcomes")
+        for turn in range(per_node):
+            nodes = random.choices(fleet, k=len(fleet))
+            connection.execute(_STORE_HISTORY, {"turn": turn, "count": len(nodes), "nodes": nodes, "content": CONTENT})
+        connection.execute("VACUUM ANALYZE mesh_messages")
+
+
+async def _play_checkpoints(database: Database, fleet: Sequence[str], count: int) -> tuple[list[float], list[float]]:
+    """Play the traffic of `count` checkpoint intervals, and return each step's WAL per heartbeat and per message.
+
+    WAL depends on the calls between two checkpoints and not on their pace, so the traffic runs at full speed.
+    """
+
+    async def record_heartbeat(node: str) -> None:
+        await storage.node_states.merge(node, {"load": random.random()})
+
+    async def deliver(node: str) -> None:
+        await storage.messages.send(Message(id=str(ULID()), from_node="api", to_node=node, content=CONTENT))
+        (delivery,) = await storage.messages.claim(node, wait=60, lease=600)
+        await storage.messages.ack(delivery.receipt, receiver=node, result=b"ok")
+
+    async def measure_wal(call: Callable[[str], Awaitable[None]], nodes: Sequence[str]) -> float:
+        before = _wal(database)
+        for start in range(0, len(nodes), _TASKS):
+            await asyncio.gather(*map(call, nodes[start : start + _TASKS]))
+        return (_wal(database) - before) / len(nodes)
+
+    heartbeats = []
+    messages = []
+    async with AsyncMeshStorage.open(database.url) as storage:
+        for _ in range(count):
+            with database.connection(autocommit=True) as connection:
+                connection.execute("CHECKPOINT")
+            for _ in range(_CHECKPOINT_S // _STEP_S):
+                heartbeats.append(await measure_wal(record_heartbeat, random.sample(fleet, len(fleet))))
+                messages.append(await measure_wal(deliver, random.choices(fleet, k=len(fleet) // 2)))
+    return heartbeats, messages
 
 
 def _wal(database: Database) -> int:
@@ -140,26 +186,22 @@ def _size(database: Database, *tables: str) -> int:
 
 def table(measured: Measured, loads: Sequence[Load]) -> str:
     """Return the sizes as Markdown."""
-    head = (
-        "| nodes | heartbeats per second | messages per second | node tables | messages per day | "
-        "message storage per day | WAL per day |\n| --- | --- | --- | --- | --- | --- | --- |"
-    )
-    return "\n".join([head, *(_line(measured, load) for load in loads)])
+    head = ["Nodes", "Node tables", "Messages and results per day", "WAL per day, checkpoints every 5 min"]
+    head += ["`max_wal_size` for that", "WAL per day, checkpoints every 30 s"]
+    return markdown.table(head, [_format_row(measured, load) for load in loads], text_columns=0)
 
 
-def _line(measured: Measured, load: Load) -> str:
-    messages = load.messages * _DAY_S
-    wal = _DAY_S * (load.heartbeats * measured.heartbeat_wal + load.messages * measured.message_wal)
-    columns = [
-        f"{load.nodes:,}",
-        f"{load.heartbeats:,.0f}",
-        f"{load.messages:,.0f}",
-        f"{load.nodes * measured.node_bytes / _GIB:,.3f} GiB",
-        f"{messages:,.0f}",
-        f"{messages * measured.message_bytes / _GIB:,.1f} GiB",
-        f"{wal / _GIB:,.1f} GiB",
+def _format_row(measured: Measured, load: Load) -> list[str]:
+    wal = load.heartbeats * measured.heartbeat_wal + load.messages * measured.message_wal
+    frequent = load.heartbeats * measured.heartbeat_wal_frequent + load.messages * measured.message_wal_frequent
+    sizes = [
+        _DAY_S * load.messages * (measured.message_bytes + measured.result_bytes),
+        _DAY_S * wal,
+        2 * _CHECKPOINT_S * wal,  # PostgreSQL starts a checkpoint at about half of max_wal_size.
+        _DAY_S * frequent,
     ]
-    return f"| {' | '.join(columns)} |"
+    nodes = f"{load.nodes * measured.node_bytes / _GIB:,.3f} GiB"
+    return [f"{load.nodes:,}", nodes, *(f"{size / _GIB:,.1f} GiB" for size in sizes)]
 
 
 def update_page(page: str, measured: Measured, loads: Sequence[Load]) -> str:
@@ -167,18 +209,26 @@ def update_page(page: str, measured: Measured, loads: Sequence[Load]) -> str:
     sizes = {
         "a node with its state, including indexes": measured.node_bytes,
         "a message, including indexes": measured.message_bytes,
-        "WAL for a heartbeat": measured.heartbeat_wal,
-        "WAL for sending, claiming and acknowledging a message": measured.message_wal,
+        "a short result, including its index": measured.result_bytes,
     }
     rows = [[name, f"{size:,.0f}"] for name, size in sizes.items()]
     page = markdown.replace_table(page, "sizes", markdown.table(["Item", "Bytes"], rows))
+    wal = {
+        "a heartbeat": (measured.heartbeat_wal, measured.heartbeat_wal_frequent),
+        "a command, starting with no stored messages": (measured.empty_wal, measured.empty_wal_frequent),
+        f"a command, with {measured.stored:,} stored messages": (measured.message_wal, measured.message_wal_frequent),
+    }
+    rows = [[name, *(f"{size:,.0f}" for size in pair)] for name, pair in wal.items()]
+    head = ["Bytes of WAL for", "In the 5 min after a checkpoint", "In the first 30 s"]
+    page = markdown.replace_table(page, "wal", markdown.table(head, rows))
     return markdown.replace_table(page, "disk", table(measured, loads))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the measurements or load saved results, then print the table and optionally update the page."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.disk", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=10.0, help="seconds to measure each workload (%(default)s)")
+    parser.add_argument("--seconds", type=float, default=10.0, help="seconds to measure message sizes (%(default)s)")
+    parser.add_argument("--stored", type=int, default=20_000, help="old messages for measuring WAL (%(default)s)")
     parser.add_argument(
         "--heartbeat", type=float, default=30.0, help="seconds between a node's heartbeats (%(default)s)"
     )
@@ -189,11 +239,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--page", type=Path, metavar="FILE", help="update the results in FILE (docs/scaling.md)")
     given = parser.parse_args(arguments)
+    if given.stored < 2 * _HISTORY:
+        parser.error(f"--stored must be at least {2 * _HISTORY}")
     if given.figures is not None:
         measured = Measured(**json.loads(given.figures.read_text()))
     else:
-        with durable_database() as database:
-            measured = measure(database, given.seconds)
+        with durable_database(_SERVER) as database:
+            measured = measure(database, given.seconds, given.stored)
     loads = [Load.of(nodes, given.heartbeat, given.messages) for nodes in SIZES]
     print(table(measured, loads))
     if given.json is not None:
