@@ -6,14 +6,14 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
-from dataclasses import astuple
 from functools import partial
 from itertools import product
 from pathlib import Path
 
 from benchmarks.fleet import projection, report
 from benchmarks.fleet.client import SERVICES
-from benchmarks.fleet.plan import Plan
+from benchmarks.fleet.page import update_page
+from benchmarks.fleet.plan import FEATURES, Plan
 from benchmarks.fleet.run import find_largest, run_fleet
 from tools.citus_cluster import ClusterError
 
@@ -27,7 +27,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for service, workers in product(given.service, given.workers or [None]):
         run = partial(_run, given, service, workers)
         for nodes in given.nodes:
-            run(nodes)
+            if run(nodes) and given.until_held:
+                break
         if not given.nodes:
             print(f"The largest fleet that the {service} holds has {find_largest(run):,} nodes.")
 
@@ -41,8 +42,9 @@ def _update_page(path: Path, results: Sequence[report.Result]) -> None:
     if is_citus_page:
         path.write_text(projection.update_page(page, results))
     else:
-        path.write_text(report.update_page(page, results))
-        path.with_suffix(".svg").write_text(report.draw([result for result in results if not result.plan.soak]))
+        path.write_text(update_page(page, results))
+        if steady := [result for result in results if not result.plan.soak]:
+            path.with_suffix(".svg").write_text(report.draw(steady))
 
 
 def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
@@ -57,15 +59,15 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: in
         overload_seconds=max(1, given.seconds // 4) if given.overload else 0,
         workers=workers,
         kill_worker=given.kill_worker,
+        features=tuple(feature for feature in FEATURES if feature in given.features),
+        http=given.http,
     )
     result = run_fleet(plan, given.url)
     print(result.describe(), flush=True)
     if given.json is not None:
         report.save(given.json, result)
-    if plan.is_disturbed and (result.unfinished or result.duplicated):
-        sys.exit("commands were lost, unfinished or acknowledged twice")
-    if result.damage and any(astuple(result.damage)):
-        sys.exit(result.damage.describe())
+    if violations := result.find_violations():
+        sys.exit("; ".join(violations))
     return result.holds
 
 
@@ -73,6 +75,9 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.fleet", description=__doc__)
     add = parser.add_argument
     add("--nodes", type=int, nargs="+", default=[], metavar="N", help="run these sizes instead of searching")
+    add("--until-held", action="store_true", help="skip the remaining --nodes once a size holds")
+    add("--features", nargs="+", choices=FEATURES, default=[], help="turn on these features together")
+    add("--http", type=int, default=0, metavar="N", help="serve the nodes over HTTP from N uvicorn processes")
     add("--service", nargs="+", choices=SERVICES, default=["library"], help="the services to run (library)")
     add("--seconds", type=int, help="the duration of a run (60, or 120 for an overload, or 1200 for a soak)")
     add("--processes", type=int, default=1, help="the number of client processes (%(default)s)")
@@ -82,7 +87,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
-    add("--soak", action="store_true", help="restart the server halfway, and print figures every minute")
+    add("--soak", action="store_true", help="restart each HTTP process and then the server during the run")
     add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
     add("--kill-worker", action="store_true", help="kill a Citus worker for the second third of the run")
     given = parser.parse_args(arguments)
@@ -103,7 +108,19 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     if given.soak and (given.url or given.service != ["library"]):
         parser.error("--soak restarts its own server under the library: omit --url and --service")
     _check_cluster_options(parser, given)
+    _check_service_options(parser, given)
     return given
+
+
+def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    if given.http < 0:
+        parser.error("--http must be at least 0")
+    if (given.features or given.http) and (given.workers or given.service != ["library"]):
+        parser.error("--features and --http run the library on one server: omit --workers and --service")
+    if "tenants" in given.features and given.url:
+        parser.error("the feature tenants creates a role, so it needs its own server: omit --url")
+    if given.soak and given.http == 1:
+        parser.error("a rolling restart needs a second process: pass --http 2")
 
 
 def _check_cluster_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:

@@ -9,14 +9,17 @@ import os
 import random
 import sys
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from multiprocessing.connection import Connection
 from time import monotonic
 from typing import Any
 
 import psycopg
+import uvloop
 
 from benchmarks.fleet.baseline import BaselineService
+from benchmarks.fleet.features import FeatureService
+from benchmarks.fleet.http_client import HttpService
 from benchmarks.fleet.library import LibraryService
 from benchmarks.fleet.outage import OutageLog, OutageService
 from benchmarks.fleet.plan import (
@@ -25,12 +28,12 @@ from benchmarks.fleet.plan import (
     HEARTBEAT_EVERY_S,
     MAINTAIN_EVERY_S,
     MARK_LOST_EVERY_S,
+    PROBES,
     WAIT_S,
     Plan,
     format_node_id,
 )
 from benchmarks.fleet.sample import Sample
-from benchmarks.harness import processes
 from mesh_storage import MeshStorageError
 
 SERVICES: dict[str, type[LibraryService | BaselineService]] = {"library": LibraryService, "baseline": BaselineService}
@@ -44,13 +47,14 @@ _CONNECT_AT_ONCE = 500
 class Client:
     """The nodes and the traffic of one process. The coordinator calls the public methods."""
 
-    def __init__(self, service: LibraryService | BaselineService, plan: Plan, index: int) -> None:
+    def __init__(self, service: LibraryService | BaselineService | HttpService, plan: Plan, index: int) -> None:
         self._service = service
         self._plan = plan
         self._index = index
         self._random = random.Random(index)
         self._nodes = [format_node_id(number) for number in range(plan.online)]
         random.Random(0).shuffle(self._nodes)  # Nodes do not report in the order of their rows.
+        self._probes = [format_node_id(plan.nodes + number) for number in range(PROBES)]
         self._sent = bytearray(plan.commands)
         self._acknowledged = bytearray(plan.commands)
         self._sample = Sample()
@@ -59,27 +63,29 @@ class Client:
         handler.addFilter(self._count_log_record)
         logging.getLogger().addHandler(handler)
 
-    async def connect(self) -> int:
-        """Start a long poll for each node, and return the growth of the resident memory in bytes."""
-        await asyncio.gather(*(self._service.claim(f"nobody-{number}", 0.01) for number in range(20)))
-        before = processes.resident()
+    async def warm_up(self) -> None:
+        """Let the service open its connections, so that they do not count as the nodes' memory."""
+        await asyncio.gather(*(self._service.claim(probe, 0.01) for probe in self._probes))
+
+    async def connect(self) -> None:
+        """Start a long poll for each node."""
         nodes = self._nodes[self._index :: self._plan.processes]
         for start in range(0, len(nodes), _CONNECT_AT_ONCE):
             for node in nodes[start : start + _CONNECT_AT_ONCE]:
                 self._spawn(self._poll(node))
             await asyncio.sleep(0)
             # This call queues behind the new polls, so nodes connect only as fast as the service accepts them.
-            await self._attempt("claim", self._service.claim("nobody", 0.001))
+            for probe in self._probes[: self._plan.http or 1]:
+                await self._attempt("claim", self._service.claim(probe, 0.001))
         await asyncio.sleep(0.3)
         gc.collect()
         gc.freeze()  # A large service does the same. Otherwise, full collections dominate the tail latency.
-        return processes.resident() - before
 
     async def start(self, begun: float) -> None:
         """Start the traffic. Heartbeats continue after the last command, so that they overlap with the broadcast."""
         self._spawn(self._generate(self._send_heartbeat, begun, HEARTBEAT_EVERY_S, sys.maxsize))
         self._spawn(self._generate(self._send_command, begun, COMMAND_EVERY_S, self._plan.commands))
-        if self._index == 0:
+        if self._index == 0 and not isinstance(self._service, HttpService):  # HTTP processes run their own tasks.
             self._spawn(self._repeat("mark_lost", self._mark_lost, MARK_LOST_EVERY_S))
             self._spawn(self._repeat("maintain", self._service.maintain, MAINTAIN_EVERY_S))
 
@@ -92,6 +98,9 @@ class Client:
         """Return the measurements since the previous sample."""
         sample = self._sample
         self._sample = Sample()
+        if isinstance(self._service, HttpService):
+            sample.errors.update(self._service.errors)
+            self._service.errors.clear()
         return sample
 
     async def read_ledger(self) -> tuple[bytearray, bytearray]:
@@ -187,11 +196,13 @@ class Client:
             self._sample.failed_sends += 1
 
     async def _send_broadcast(self) -> None:
+        assert not isinstance(self._service, HttpService)
         nodes = self._nodes[: self._plan.broadcast_receivers]
         content = COMMAND_CONTENT.pack(_BROADCAST, monotonic())
         await self._attempt("broadcast", self._service.broadcast("broadcast", nodes, content))
 
     async def _mark_lost(self) -> None:
+        assert not isinstance(self._service, HttpService)
         count = await self._service.mark_lost()
         self._sample.marked_lost += count
 
@@ -208,15 +219,22 @@ def _is_transient(error: Exception) -> bool:
     return isinstance(error, psycopg.OperationalError)
 
 
-def serve(pipe: Connection, url: str, plan: Plan, index: int) -> None:
+def serve(pipe: Connection, url: str, ports: Sequence[int], plan: Plan, index: int) -> None:
     """Run the `Client` methods that arrive on the pipe, until the coordinator ends the process."""
 
-    async def answer() -> None:
-        service_class = OutageService if plan.kill_worker else SERVICES[plan.service]
-        async with service_class.open(url, plan) as service:
-            client = Client(service, plan, index)
-            while True:
-                method, arguments = await asyncio.to_thread(pipe.recv)
-                pipe.send(await method(client, *arguments))
+    async def answer(service: LibraryService | BaselineService | HttpService) -> None:
+        client = Client(service, plan, index)
+        while True:
+            method, arguments = await asyncio.to_thread(pipe.recv)
+            pipe.send(await method(client, *arguments))
 
-    asyncio.run(answer())
+    async def run_service() -> None:
+        service_class = OutageService if plan.kill_worker else SERVICES[plan.service]
+        async with (FeatureService if plan.features else service_class).open(url, plan) as service:
+            await answer(service)
+
+    if ports:
+        gc.set_threshold(100_000)  # The load generator's pauses would count as the service's latency.
+        uvloop.run(answer(HttpService(ports)))
+    else:
+        asyncio.run(run_service())

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import psycopg
 
-from benchmarks.fleet.plan import LEASE_S, LOST_AFTER_S, NODE_ID_SQL, RETRY_WITHIN_S, Plan, format_node_id
+from benchmarks.fleet.plan import LEASE_S, LOST_AFTER_S, NODE_ID_SQL, PROBES, RETRY_WITHIN_S, Plan, format_node_id
 from benchmarks.harness.samples import CONTENT
 from mesh_storage import Delivery, MeshStorage, Message, schema
 from mesh_storage.aio import AsyncMeshStorage
@@ -43,7 +43,7 @@ class LibraryService:
         schema.upgrade(url)
         sizes = {"nodes": plan.nodes, "online": plan.online}
         with psycopg.connect(url) as connection:
-            connection.execute(_REGISTER, sizes)
+            connection.execute(_REGISTER, {"nodes": plan.nodes + PROBES})
             connection.execute(f"INSERT INTO mesh_node_state (node_id, state, updated_at) {INITIAL_STATES}", sizes)
         if plan.workers:
             schema.distribute(url)
@@ -52,7 +52,7 @@ class LibraryService:
             for start in range(0, len(offline), 5000):
                 nodes = offline[start : start + 5000]
                 for turn in range(2):
-                    if plan.workers:
+                    if plan.workers or "tenants" in plan.features:
                         storage.messages.send_many(_address_separately(f"old-{turn}", nodes, CONTENT))
                     else:
                         message = Message(id=f"old-{turn}-{start}", from_node="api", to_node="fleet", content=CONTENT)

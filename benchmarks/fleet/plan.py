@@ -16,6 +16,11 @@ LEASE_S = 60
 RETRY_WITHIN_S = 30
 MAX_LATENCY_S = 1.0
 """The limit for the 99th percentile of commands and heartbeats in a fleet that holds."""
+FEATURES = ("tokens", "metrics", "sentry", "timer", "tenants")
+PROBES = 20
+"""The number of extra nodes without traffic, whose claims warm up the service and pace the connections."""
+HOST = "127.0.0.1"
+ALERT_PREFIX = "alerts/"
 
 COMMAND_CONTENT = struct.Struct("!qd113x")
 """A command's 129 bytes carry its number and due time, so that any process can time it without a lookup table."""
@@ -25,6 +30,11 @@ NODE_ID_SQL = "'node_' || lpad(number::text, 26, '0')"
 def format_node_id(number: int) -> str:
     """Return the same id as `NODE_ID_SQL`."""
     return f"node_{number:026}"
+
+
+def parse_node_id(node: str) -> int:
+    """Return a node's number."""
+    return int(node.removeprefix("node_"))
 
 
 @dataclass(frozen=True)
@@ -43,6 +53,9 @@ class Plan:
     workers: int | None = None
     """The number of Citus workers. 0 is a single server of the cluster's PostgreSQL build."""
     kill_worker: bool = False
+    features: tuple[str, ...] = ()
+    http: int = 0
+    """The number of HTTP processes. With 0, the client processes call the service directly."""
 
     @property
     def is_disturbed(self) -> bool:

@@ -1,32 +1,18 @@
-"""The results of runs, their JSON file, and the tables and chart of docs/scaling.md."""
+"""The results of runs, their JSON file, and the chart of docs/scaling.md."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from benchmarks.fleet.plan import MAX_LATENCY_S, Plan
-from benchmarks.harness import markdown
 
 _NAMES = {"library": "mesh_storage", "baseline": "psycopg pool"}
-_PUBLISHED_COLUMNS = (
-    "Service",
-    "Nodes",
-    "Duration",
-    "Holds",
-    "Command p50",
-    "Command p99",
-    "Heartbeat p99",
-    "Failed calls",
-    "Client CPU",
-    "Memory per waiting node",
-    "Broadcast",
-)
-_COLORS = ("#0b62c4", "#d97706", "#15803d", "#9333ea", "#be123c", "#475569")
+_COLORS = ("#0b62c4", "#d97706", "#15803d", "#9333ea", "#be123c", "#475569", "#0891b2", "#a3a30a", "#ec4899", "#000")
 _WIDTH = 640
 _LEFT = 64
 _RIGHT = 604
@@ -78,6 +64,24 @@ class OutageDamage:
 
 
 @dataclass(frozen=True)
+class HttpFindings:
+    """The additional measurements of a run over HTTP."""
+
+    false_alerts: int
+    missed_alerts: int
+    degraded_seconds: int
+    """The seconds in which a request failed or the latency was above the limit."""
+    generator_cpu: float
+
+    def describe(self) -> str:
+        """Return the figures as text."""
+        return (
+            f"{self.false_alerts:,} nodes falsely reported lost, {self.missed_alerts:,} lost nodes not reported; "
+            f"degraded for {self.degraded_seconds:,} s; load generator CPU {self.generator_cpu:.0%}"
+        )
+
+
+@dataclass(frozen=True)
 class Result:
     """The measurements of one run. Latencies are in seconds, CPU is a share of one core, and memory is in bytes."""
 
@@ -92,12 +96,27 @@ class Result:
     log_records: int
     marked_lost: int
     client_cpu: float
+    """The CPU of the database's clients, which are the HTTP processes if there are any."""
     server_cpu: float | None
     rss: int
     bytes_per_node: int
     broadcast: Broadcast | None
     event_cpu: EventCpu | None = None
     damage: OutageDamage | None = None
+    http: HttpFindings | None = None
+
+    def find_violations(self) -> list[str]:
+        """Return the broken guarantees. A fleet that is merely too large breaks none."""
+        violations = []
+        if self.plan.is_disturbed and (self.unfinished or self.duplicated):
+            violations.append("commands were lost, unfinished or acknowledged twice")
+        if self.damage and any(astuple(self.damage)):
+            violations.append(self.damage.describe())
+        if self.plan.is_disturbed and self.http and (self.http.false_alerts or self.http.missed_alerts):
+            violations.append(self.http.describe())
+        if "HTTP 500" in self.errors:
+            violations.append("the service answered with status 500")
+        return violations
 
     @property
     def series(self) -> str:
@@ -107,7 +126,9 @@ class Result:
         soak = ", with a restart" if self.plan.soak else ""
         names = {None: "", 0: ", single server", 1: ", 1 worker"}
         workers = names.get(self.plan.workers, f", {self.plan.workers} workers")
-        return f"{_NAMES[self.plan.service]}{key}{processes}{workers}{soak}"
+        http = {0: "", 1: ", HTTP"}.get(self.plan.http, f", {self.plan.http} HTTP processes")
+        features = "".join(f" + {feature}" for feature in self.plan.features)
+        return f"{_NAMES[self.plan.service]}{http}{features}{key}{processes}{workers}{soak}"
 
     def format_cells(self) -> dict[str, str]:
         """Return the figures by column heading."""
@@ -137,7 +158,7 @@ class Result:
     def describe(self) -> str:
         """Return all figures as text."""
         cells = "; ".join(f"{heading}: {cell}" for heading, cell in self.format_cells().items())
-        details = "".join(f"\n  {detail.describe()}" for detail in (self.event_cpu, self.damage) if detail)
+        details = "".join(f"\n  {detail.describe()}" for detail in (self.event_cpu, self.damage, self.http) if detail)
         return (
             f"{cells}\n  {self.unfinished:,} commands lost or unfinished, {self.duplicated:,} acknowledged twice; "
             f"{self.marked_lost:,} nodes marked as lost; RSS {self.rss >> 20} MiB; errors {self.errors}; "
@@ -160,22 +181,8 @@ def save(path: Path, result: Result) -> None:
     path.write_bytes(_FILE.dump_json([runs[key] for key in sorted(runs)], indent=2) + b"\n")
 
 
-def update_page(page: str, results: Sequence[Result]) -> str:
-    """Return the text of docs/scaling.md with new tables."""
-    rows = []
-    for name, runs in _group([result for result in results if not result.plan.soak]).items():
-        failed = min((run.plan.nodes for run in runs if not run.holds), default=math.inf)
-        # A lucky run above a size that failed does not raise the capacity.
-        held = max((run.plan.nodes for run in runs if run.plan.nodes < failed), default=0)
-        rows.append([name, f"{held:,}" if held else "none", f"{failed:,}" if failed < math.inf else "not reached"])
-    head = ["Service", "Largest fleet that held", "Smallest fleet that failed"]
-    page = markdown.replace_table(page, "capacity", markdown.table(head, rows))
-    cells = [result.format_cells() for result in results]
-    rows = [[row[heading] for heading in _PUBLISHED_COLUMNS] for row in cells]
-    return markdown.replace_table(page, "runs", markdown.table(_PUBLISHED_COLUMNS, rows))
-
-
-def _group(results: Sequence[Result]) -> dict[str, list[Result]]:
+def group_by_series(results: Sequence[Result]) -> dict[str, list[Result]]:
+    """Return the runs of each series."""
     series: dict[str, list[Result]] = {}
     for result in results:
         series.setdefault(result.series, []).append(result)
@@ -207,7 +214,7 @@ def draw(results: Sequence[Result]) -> str:
         for nodes in range(0, end + 1, step)
     )
     height = _BOTTOM + 44
-    for number, (name, runs) in enumerate(_group(results).items()):
+    for number, (name, runs) in enumerate(group_by_series(results).items()):
         color = _COLORS[number % len(_COLORS)]
         points = [(to_x(run.plan.nodes), to_y(run.command_p99), color if run.holds else "white") for run in runs]
         line = " ".join(f"{x},{y}" for x, y, _ in points)

@@ -5,17 +5,21 @@ from __future__ import annotations
 import multiprocessing
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
 import psycopg
 
 from benchmarks.fleet.client import COMMAND_PREFIX, SERVICES, Client, serve
+from benchmarks.fleet.features import prepare_database
+from benchmarks.fleet.http_group import HttpGroup
 from benchmarks.fleet.outage import count_lost
-from benchmarks.fleet.plan import LEASE_S, RETRY_WITHIN_S, Plan
-from benchmarks.fleet.report import Broadcast, EventCpu, OutageDamage, Result
+from benchmarks.fleet.plan import ALERT_PREFIX, LEASE_S, LOST_AFTER_S, RETRY_WITHIN_S, Plan, parse_node_id
+from benchmarks.fleet.report import Broadcast, EventCpu, HttpFindings, OutageDamage, Result
 from benchmarks.fleet.sample import Sample
 from benchmarks.fleet.server import (
     BundledServer,
@@ -42,16 +46,20 @@ class ClientGroup:
     def __init__(self, stack: ExitStack, url: str, plan: Plan) -> None:
         self._pipes: list[Connection] = []
         self._pids: list[int] = []
+        self.http = HttpGroup(stack, url, plan) if plan.http else None
+        ports = self.http.ports if self.http else []
         context = multiprocessing.get_context("spawn")
         for index in range(plan.processes):
             ours, theirs = context.Pipe()
             self._pipes.append(stack.enter_context(ours))
-            process = context.Process(target=serve, args=(theirs, url, plan, index))
+            process = context.Process(target=serve, args=(theirs, url, ports, plan, index))
             with theirs:
                 process.start()
             stack.callback(process.join)
             stack.callback(process.kill)  # The database is dropped next, so nothing needs a clean shutdown.
             self._pids.append(process.pid or 0)
+        if self.http:
+            self.http.wait_until_ready()
 
     def call(self, method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
         """Run a method of `Client` in all processes concurrently."""
@@ -66,11 +74,19 @@ class ClientGroup:
         """Wait for `after` seconds, and return the measurements since the previous sample."""
         time.sleep(max(0.0, after))
         sample = Sample.combine(self.call(Client.take_sample))
-        sample.rss = sum(map(processes.resident, self._pids))
+        sample.rss = self.read_memory()
         return sample
 
+    def read_memory(self) -> int:
+        """Return the resident bytes of the processes that run the service."""
+        return sum(map(processes.resident, self.http.pids if self.http else self._pids))
+
     def read_cpu(self) -> float:
-        """Return the CPU seconds that the processes have used."""
+        """Return the CPU seconds of the processes that run the service."""
+        return self.http.read_cpu() if self.http else self.read_generator_cpu()
+
+    def read_generator_cpu(self) -> float:
+        """Return the CPU seconds of the processes that play the nodes."""
         return sum(map(processes.cpu, self._pids))
 
 
@@ -88,17 +104,22 @@ def run_fleet(plan: Plan, url: str | None) -> Result:
             plan = replace(plan, workers=count_workers(url) or None)
         url = stack.enter_context(create_database(url, distributed=bool(plan.workers)))
         SERVICES[plan.service].populate(url, plan)
+        service_url = prepare_database(url, plan)
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute("VACUUM ANALYZE")
             if server is not None:
                 connection.execute("CHECKPOINT")
                 if plan.workers:
                     connection.execute("SELECT run_command_on_workers('CHECKPOINT')")
-        return _measure(plan, ClientGroup(stack, url, plan), url, server)
+        return _measure(plan, ClientGroup(stack, service_url, plan), url, server)
 
 
 def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | None) -> Result:
-    memory = sum(clients.call(Client.connect))
+    clients.call(Client.warm_up)
+    memory_before = clients.read_memory()
+    clients.call(Client.connect)
+    memory = clients.read_memory() - memory_before
+    generator_before = clients.read_generator_cpu()
     pids = [] if server is None or plan.soak or plan.kill_worker else server.pids  # A restart resets the CPU time.
     servers_before = {pid: processes.cpu(pid) for pid in pids}
     client_before = clients.read_cpu()
@@ -106,6 +127,7 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
     total = _run_traffic(plan, clients, server)
     elapsed = time.monotonic() - begun
     client_seconds = clients.read_cpu() - client_before
+    generator_cpu = round((clients.read_generator_cpu() - generator_before) / elapsed, 3)
     server_seconds = [processes.cpu(pid) - before for pid, before in servers_before.items()]
     event_cpu = _divide_cpu(client_seconds, server_seconds, total)
 
@@ -122,6 +144,11 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         unfinished, duplicated = _verify(plan, clients, url)
     unfinished = max(unfinished, pending)
     damage = _assess_outage(clients, url, deadline) if plan.kill_worker else None
+    http = None
+    if plan.http:
+        alerts = _read_alerts(url)
+        total.marked_lost = len(alerts)
+        http = HttpFindings(*audit_alerts(plan, alerts), total.degraded_seconds, generator_cpu)
     return Result(
         plan=plan,
         holds=total.is_normal and not unfinished and not duplicated,
@@ -137,10 +164,23 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         server_cpu=round(sum(server_seconds) / elapsed, 3) if pids else None,
         rss=total.rss,
         bytes_per_node=memory // plan.online,
-        broadcast=None if unfinished else _run_broadcast(plan, clients),
+        broadcast=None if unfinished or plan.features or plan.http else _run_broadcast(plan, clients),
         event_cpu=event_cpu,
         damage=damage,
+        http=http,
     )
+
+
+def _read_alerts(url: str) -> list[int]:
+    with psycopg.connect(url) as connection:
+        rows = connection.execute("SELECT key FROM mesh_state WHERE starts_with(key, %s)", [ALERT_PREFIX])
+        return [parse_node_id(key.removeprefix(ALERT_PREFIX)) for (key,) in rows]
+
+
+def audit_alerts(plan: Plan, alerts: Sequence[int]) -> tuple[int, int]:
+    """Count the online nodes that were reported as lost, and the offline nodes that a long run failed to report."""
+    expected = set(range(plan.online, plan.nodes)) if plan.seconds >= 2 * LOST_AFTER_S else set()
+    return sum(number < plan.online for number in alerts), len(expected.difference(alerts))
 
 
 def _divide_cpu(client_seconds: float, server_seconds: Sequence[float], sample: Sample) -> EventCpu | None:
@@ -165,6 +205,34 @@ def _assess_outage(clients: ClientGroup, url: str, deadline: float) -> OutageDam
 
 
 def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None) -> Sample:
+    """Run the traffic. A soak's restarts are evenly spaced, and run in a thread so that the sampling continues."""
+    if not plan.soak:
+        return _sample_traffic(plan, clients, server, lambda _: None)
+    assert isinstance(server, BundledServer)
+    restarts = [partial(clients.http.restart, port) for port in clients.http.ports] if clients.http else []
+    restarts.append(partial(_restart_server, server))
+    started: list[Future[None]] = []
+
+    def start_due_restarts(second: int) -> None:
+        due = second * (len(restarts) + 1) // plan.seconds
+        started.extend(executor.submit(restart) for restart in restarts[len(started) : due])
+
+    with ThreadPoolExecutor(1) as executor:
+        total = _sample_traffic(plan, clients, server, start_due_restarts)
+    for future in started:
+        future.result()
+    return Sample.combine([total, clients.take_sample(after=0)])
+
+
+def _restart_server(server: BundledServer) -> None:
+    stopped = time.monotonic()
+    server.restart()
+    print(f"restarted the server in {time.monotonic() - stopped:.1f} s", flush=True)
+
+
+def _sample_traffic(
+    plan: Plan, clients: ClientGroup, server: LocalServers | None, on_second: Callable[[int], None]
+) -> Sample:
     """Take a sample every second, and print the progress of a disturbed run."""
     begun = time.monotonic()
     clients.call(Client.start, begun)
@@ -176,10 +244,8 @@ def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None) 
         if plan.is_disturbed and second in (printed + period, plan.seconds):
             print(f"{time.monotonic() - begun:5.0f} s: {Sample.combine(samples[printed:]).describe()}", flush=True)
             printed = second
-        if plan.soak and isinstance(server, BundledServer) and second == (plan.seconds + 1) // 2:
-            stopped = time.monotonic()
-            server.restart()
-            print(f"restarted the server in {time.monotonic() - stopped:.1f} s", flush=True)
+        samples[-1].degraded_seconds = int(not samples[-1].is_normal)
+        on_second(second)
         if plan.kill_worker and isinstance(server, CitusServers):
             if second == plan.seconds // 3:
                 server.kill_last_worker()

@@ -40,8 +40,9 @@ class Sample:
     failed_sends: int = 0
     marked_lost: int = 0
     log_records: int = 0
+    degraded_seconds: int = 0
     rss: int = 0
-    """The largest total resident memory of the client processes, in bytes."""
+    """The largest total resident memory of the processes that run the service, in bytes."""
 
     @classmethod
     def combine(cls, samples: Iterable[Sample]) -> Sample:
@@ -55,6 +56,7 @@ class Sample:
             total.failed_sends += sample.failed_sends
             total.marked_lost += sample.marked_lost
             total.log_records += sample.log_records
+            total.degraded_seconds += sample.degraded_seconds
             total.rss = max(total.rss, sample.rss)
         return total
 

@@ -39,6 +39,11 @@ class BundledServer:
         """The process id of the only postmaster."""
         return [int((self._path / "data" / "postmaster.pid").read_text().split()[0])]
 
+    @property
+    def log(self) -> Path:
+        """The server's log file."""
+        return self._path / "server.log"
+
     def restart(self) -> None:
         """Stop the server, which ends all sessions, and start it again."""
         url = self.url

@@ -1,0 +1,93 @@
+"""The service of docs/long-polling.md on uvicorn, with the periodic task of docs/tasks.md."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import uvicorn
+from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request, Response
+
+from benchmarks.fleet.features import FeatureService, enable_features, tenant
+from benchmarks.fleet.plan import ALERT_PREFIX, HOST, LEASE_S, LOST_AFTER_S, MAINTAIN_EVERY_S, MARK_LOST_EVERY_S, Plan
+from mesh_storage import ClosedError, ConflictError, Message, StorageTimeoutError, UnavailableError
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
+from mesh_storage.asgi import end_polls_on_signal, long_poll
+
+
+def serve(url: str, plan: Plan, port: int) -> None:
+    """Serve until SIGTERM."""
+    app = _create_app(url, plan)
+    keep_alive = plan.seconds + 600  # Closing an idle connection would race with the next request on it.
+    uvicorn.run(
+        app, host=HOST, port=port, loop="uvloop", http="httptools", log_level="error", timeout_keep_alive=keep_alive
+    )
+
+
+def _create_app(url: str, plan: Plan) -> FastAPI:
+    telemetry = enable_features(plan)
+
+    @asynccontextmanager
+    async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
+        async with AsyncMeshStorage.open(url, telemetry=telemetry) as storage, asyncio.TaskGroup() as tasks:
+            app.state.storage = storage
+            app.state.service = service = FeatureService(storage, plan)
+            stop = asyncio.Event()
+            grace = min(LOST_AFTER_S, plan.seconds / 6)  # With the full period, a short run would never check.
+            for name in service.tenants:
+                tenant.set(name)
+                tasks.create_task(storage.every(f"{name}/lost", MARK_LOST_EVERY_S, _alert, grace=grace, stop=stop))
+            tasks.create_task(storage.every("maintain", MAINTAIN_EVERY_S, lambda _: service.maintain(), stop=stop))
+            gc.freeze()
+            with end_polls_on_signal(storage):
+                yield
+            stop.set()
+
+    app = FastAPI(lifespan=lifespan)
+
+    @app.exception_handler(ClosedError)
+    @app.exception_handler(StorageTimeoutError)
+    @app.exception_handler(UnavailableError)
+    async def report_outage(_request: Request, _error: Exception) -> Response:
+        return Response(status_code=503)
+
+    async def authenticate(node: str, request: Request) -> None:
+        if await app.state.service.admit(request.headers["authorization"].removeprefix("Bearer ")) != node:
+            raise HTTPException(401)
+
+    devices = APIRouter(prefix="/devices/{node}")
+
+    @devices.post("/commands/claim", response_model=None)
+    async def claim_commands(node: str, wait: float, request: Request) -> dict[str, str]:
+        deliveries = await long_poll(app.state.storage, request.receive, node, wait=wait, lease=LEASE_S)
+        return {delivery.receipt: delivery.message.content.hex() for delivery in deliveries}
+
+    @devices.post("/results/{receipt}")
+    async def acknowledge(node: str, receipt: str, request: Request) -> None:
+        try:
+            await app.state.storage.messages.ack(receipt, receiver=node, result=await request.body())
+        except ConflictError:
+            raise HTTPException(409) from None
+
+    @devices.post("/state")
+    async def report_state(node: str, state: dict[str, Any]) -> None:
+        await app.state.storage.node_states.merge(node, state)
+
+    app.include_router(devices, dependencies=[Depends(authenticate)])
+
+    # The sender chooses the id, so that its retries cannot queue a second command.
+    @app.post("/devices/{node}/commands/{command_id}")
+    async def send_command(node: str, command_id: str, request: Request) -> None:
+        app.state.service.enter_tenant(node)
+        command = Message(id=command_id, from_node="api", to_node=node, content=await request.body())
+        await app.state.storage.messages.send(command, expires=3600, key=plan.ordering_key)
+
+    return app
+
+
+async def _alert(uow: AsyncUnitOfWork) -> None:
+    while lost := await uow.node_states.mark_lost(older_than=LOST_AFTER_S):
+        await uow.state.put_many({f"{ALERT_PREFIX}{state.node_id}": b"lost" for state in lost})
