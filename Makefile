@@ -10,7 +10,7 @@ unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo service test test-slow test-all test-pairs coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs docs-serve generate sync bench bench-release check migrate revision lock clean
+.PHONY: help install demo service test test-slow test-all test-pairs coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs docs-serve generate sync bench bench-release bench-fleet check migrate revision lock clean
 
 help: ## List the available targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
@@ -123,16 +123,28 @@ bench: install ## Run the benchmarks, with plain psycopg as the baseline
 	$(BIN)/python -m benchmarks $(ARGS)
 
 FLEET := $(BIN)/python -m benchmarks.fleet --json benchmarks/fleet.json
+CAPACITY := $(FLEET) --until-held --seconds 15
 
 bench-release: install ## Measure the manual's single-server figures and update its tables; needs an idle machine
 	$(BIN)/python -m benchmarks --rounds 3 --json benchmarks/results.json
-	$(BIN)/python -m benchmarks.disk --json benchmarks/disk.json --page docs/scaling.md
-	rm -f benchmarks/fleet.json
-	$(FLEET) --seconds 40 --nodes 25000 100000 125000
-	$(FLEET) --seconds 40 --nodes 25000 50000 --service baseline
-	$(FLEET) --seconds 300 --nodes 70000 --soak
+	$(BIN)/python -m benchmarks.disk --stored 2000000 --json benchmarks/disk.json --page docs/scaling.md
+	$(MAKE) bench-fleet
+	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 5000
 	$(FLEET) --page docs/scaling.md
 	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
+
+bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release
+	rm -f benchmarks/fleet.json
+	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --nodes 7000 5000 3000
+	$(CAPACITY) --nodes 100000 80000 60000
+	$(CAPACITY) --features tokens --nodes 50000 40000 25000
+	$(CAPACITY) --features metrics --nodes 80000 65000 40000
+	$(CAPACITY) --features sentry --nodes 80000 60000 40000
+	$(CAPACITY) --features tokens metrics sentry --nodes 40000 30000 20000
+	$(CAPACITY) --features timer --nodes 15000 12000 8000
+	$(CAPACITY) --features tenants --nodes 7000 5000 3000
+	$(CAPACITY) --service baseline --nodes 35000 25000 15000
+	$(FLEET) --page docs/scaling.md
 
 migrate: install ## Upgrade the database at MESH_STORAGE_URL to the head revision
 	$(BIN)/alembic upgrade head

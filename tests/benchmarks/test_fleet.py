@@ -12,8 +12,9 @@ import pytest
 
 from benchmarks.fleet import report
 from benchmarks.fleet.__main__ import main
+from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
-from benchmarks.fleet.run import audit, find_largest, find_recovery
+from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recovery
 from benchmarks.fleet.sample import Histogram, Sample
 from benchmarks.fleet.server import start_server
 from tests.support.processes import ROOT
@@ -88,3 +89,47 @@ def test_disturbed_run_loses_nothing(option: str, expected: str, capsys: pytest.
     output = capsys.readouterr().out
     assert expected in output
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_http_fleet_survives_restarts_of_all_processes(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--nodes", "300", "--seconds", "12", "--http", "2", "--features", "tokens", "metrics", "--soak"])
+    output = capsys.readouterr().out
+    assert output.count("restarted an HTTP process") == 2
+    assert "restarted the server" in output
+    assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
+
+
+def test_alert_audit_finds_false_and_missing_alerts() -> None:
+    assert audit_alerts(Plan("library", 100, 600), [94, 95, 96, 97]) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"unfinished": 1},
+        {"duplicated": 1},
+        {"errors": {"HTTP 500": 1}},
+        {"http": report.HttpFindings(1, 0, 0, 0)},
+        {"http": report.HttpFindings(0, 1, 0, 0)},
+    ],
+)
+def test_soak_fails_for_each_broken_guarantee(fault: dict[str, object]) -> None:
+    plan = Plan("library", 100, 600, soak=True, http=2)
+    passed = replace(report.load(RESULTS)[0], plan=plan, unfinished=0, duplicated=0, errors={"HTTP 503": 9})
+    assert not passed.find_violations()
+    assert replace(passed, **fault).find_violations()
+
+
+def test_example_projects_from_the_largest_fleet_below_any_failure() -> None:
+    run = replace(report.load(RESULTS)[0], server_cpu=0.3, rss=256 << 20)
+    runs = [
+        replace(run, plan=Plan("library", nodes, 30, features=("tokens", "metrics"), http=1), holds=holds)
+        for nodes, holds in [(4_000, True), (5_000, True), (6_000, False), (7_000, True)]
+    ]
+    page = update_page((ROOT / "docs/scaling.md").read_text(), runs)
+    assert "| 5,000 | 6,000 |" in page
+    assert "| 100,000 / (5,000 at 60% load), rounded up | 34 |" in page
+    assert "| 100,000 / (16,000 at 60% load), rounded up | 11 |" in page
+    assert "256 MiB | 8.5 GiB |" in page
