@@ -1,20 +1,19 @@
-"""Batched reads by primary key: `get` and `find`. An empty row stands for a key that does not exist."""
+"""Batched reads by a unique key: `get` and `find`. An empty row stands for a key that does not exist."""
 
 from __future__ import annotations
 
-from copy import deepcopy
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from uuid import UUID
 
-from mesh_storage.batching.operation import BatchStatement, Bind, Binding, Operation
+from mesh_storage.batching.operation import MAX_VALUE_SIZE, BatchStatement, Bind, Binding, Operation
 from mesh_storage.errors import NotFoundError
 from mesh_storage.orm.allowlist import allowlist_of
-from mesh_storage.orm.keyset import Listing
 from mesh_storage.orm.listeners import READS
+from mesh_storage.orm.lookups import BatchLookup, match_unique
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.session_class import SessionFactory
-from mesh_storage.postgres.statement import IDENTITIES, Identity, Row
+from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables.sql import TableStatements
@@ -57,63 +56,63 @@ class _EntryRead(Operation):
 
 
 class _ModelRead(Operation):
-    """A read of a mapped class. An item is the key, the key's identity, and whether the object must exist."""
+    """A read of a mapped class by its primary key, or by the attribute `unique`.
+
+    An item is the key or the criteria as given, the encoded key, and whether the object must exist.
+    """
 
     writes = is_sharded = False
 
-    def __init__(self, repository: str, model: ModelInfo[Any], sessions: SessionFactory) -> None:
+    def __init__(self, repository: str, model: ModelInfo[Any], unique: str | None) -> None:
         self.name = f"{repository}.get"
         self._model = model
-        self._sessions = sessions
-        self._positions = [[*model.columns].index(name) for name in model.keys]
+        self._unique = unique
 
-    def bind(self, is_required: bool, /, key: Any, *more: Any) -> Binding:  # noqa: FBT001 - set by `partial`
-        model = self._model
-        whole = model.whole_key(key, more)
-        if (
-            not all(isinstance(part, (str, int, UUID)) for part in whole)
-            or any(allowlist_of(model).by_call[READS])
-            or any(self._sessions.by_call[READS])
-        ):
-            return None
-        identities = model.key(whole).get(IDENTITIES)  # This is None unless Python compares the key as the server does.
-        return None if identities is None else (self, None, (whole, identities[0], is_required))
+    @cached_property
+    def _lookup(self) -> BatchLookup:
+        return BatchLookup(self._model, self._unique)
 
-    def batch(self, items: list[tuple[Identity, Identity, bool]]) -> BatchStatement:
-        model = self._model
-        listing = Listing(model, [model.has_any_key([item[0] for item in items])], None, is_paged=False)
+    def batch(self, items: list[tuple[Row, Row, bool]]) -> BatchStatement:
+        lookup = self._lookup
+        return BatchStatement(*lookup.bind([item[1] for item in items]), partial(lookup.split, len(items)))
 
-        def split(rows: list[Row]) -> list[Row | None]:
-            by_key = {tuple(str(row[position]) for position in self._positions): row for row in rows}
-            keys = [tuple(map(_as_text, item[1])) for item in items]
-            is_exact = by_key.keys() <= {*keys}  # This is false if a column has another type than its model declares.
-            seen: set[tuple[str, ...]] = set()
-            split_rows: list[Row | None] = []
-            for key, (_, identity, _) in zip(keys, items, strict=True):
-                if key in by_key:  # The driver has already decoded mutable values such as arrays, so copy a reused row.
-                    split_rows.append(deepcopy(by_key[key]) if key in seen else by_key[key])
-                    seen.add(key)
-                else:  # A text column of an application table may ignore case, even if its model does not say so.
-                    is_missing = model.is_binary or not any(isinstance(part, str) for part in identity)
-                    split_rows.append(() if is_missing and is_exact else None)
-            return split_rows
-
-        return BatchStatement(*listing.rows(None, False, is_ordered=False), split)
-
-    def result(self, item: tuple[Identity, Identity, bool], row: Row) -> Any:
+    def result(self, item: tuple[Row, Row, bool], row: Row) -> Any:
         if row:
             return self._model.one(row)
         if item[2]:
-            raise self._model.not_found(item[0])
+            raise self._model.not_found(item[0]) if self._unique is None else self._model.no_match(item[0])
         return None
 
 
-def _as_text(value: object) -> str:
-    """Return a key value as a string. An enum member is represented by its value."""
-    return str.__str__(value) if isinstance(value, str) else str(int(value) if isinstance(value, int) else value)
+class _ModelBinder:
+    """Chooses the operation for each read of a mapped class."""
+
+    def __init__(self, repository: str, model: ModelInfo[Any], sessions: SessionFactory) -> None:
+        self._model = model
+        self._sessions = sessions
+        self._by_key = _ModelRead(repository, model, None)
+        self._by_attribute = {name: _ModelRead(repository, model, name) for name in model.columns}
+
+    def bind(self, is_required: bool, /, key: Any, *more: Any) -> Binding:  # noqa: FBT001 - set by `partial`
+        model = self._model
+        if any(allowlist_of(model).by_call[READS]) or any(self._sessions.by_call[READS]):
+            return None
+        if not more and (match := match_unique(model, key)):
+            column, sent = match
+            if not isinstance(sent, int) and len(sent) > MAX_VALUE_SIZE:
+                return None
+            return self._by_attribute[column.attribute], None, ((key,), (sent,), is_required)
+        whole = model.whole_key(key, more)
+        for part in whole:
+            if not isinstance(part, (str, int, UUID)):
+                return None
+        parameters = model.key(whole)
+        if parameters.pop(IDENTITIES, None) is None:  # A column is not a plain string, integer or UUID.
+            return None
+        return self._by_key, None, (whole, (*parameters.values(),), is_required)
 
 
-def _get_and_find(read: _EntryRead | _ModelRead) -> dict[str, Bind]:
+def _get_and_find(read: _EntryRead | _ModelBinder) -> dict[str, Bind]:
     return {name: partial(read.bind, name == "get") for name in ("get", "find")}
 
 
@@ -124,4 +123,4 @@ def entry_reads(repository: str, table: TableStatements[Any]) -> dict[str, Bind]
 
 def model_reads(repository: str, model: ModelInfo[Any], sessions: SessionFactory) -> dict[str, Bind]:
     """Return the batched `get` and `find` of a mapped class."""
-    return _get_and_find(_ModelRead(repository, model, sessions))
+    return _get_and_find(_ModelBinder(repository, model, sessions))

@@ -314,7 +314,9 @@ class ModelInfo(Generic[M]):
         )
 
     def one(self, row: Row) -> M:
-        return self._loader(len(row)).of_values(row) if self.is_binary else next(self.load([row]))
+        if self.is_binary or not (self._readers or self.documents or self.computed or self._listens("load")):
+            return self._loader(len(row)).of_values(row)
+        return next(self.load([row]))
 
     def note_stored(self, entity: M, writes: UndoLog) -> None:
         """Update an object's change tracking and computed attributes after the fast path has written it."""

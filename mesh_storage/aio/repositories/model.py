@@ -38,6 +38,7 @@ from mesh_storage.orm.fallback import reading as fallback
 from mesh_storage.orm.fallback.writing import Writer
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES
+from mesh_storage.orm.lookups import match_unique
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 from mesh_storage.orm.write_sql import Deferrable, Sent
 from mesh_storage.orm.write_values import DefaultNeedsSessionError, Originals, preparer_of
@@ -502,7 +503,13 @@ class AsyncModelRepository(Generic[M]):
         return await self._load_objects(rows, related)
 
     async def _find_one(self, criteria: Sequence[Any], load: Load, for_update: ForUpdate) -> M | None:
-        listing = Listing(self._model, criteria, None, is_paged=False)
+        model = self._model
+        is_plain = len(criteria) == 1 and load.__class__ is tuple and not load and for_update is False
+        if is_plain and not self._needs_session(READS) and (match := match_unique(model, criteria[0])):
+            column, sent = match
+            rows = await self._transaction.fetch_all(*column.bind(sent))
+            return self._require_at_most_one([*map(model.one, rows)])
+        listing = Listing(model, criteria, None, is_paged=False)
         return self._require_at_most_one(await self._list(listing, load, 2, for_update, is_ordered=False))
 
     def _require_at_most_one(self, entities: Sequence[M], remedy: str = _ADD_CRITERION) -> M | None:
