@@ -6,18 +6,25 @@ created only once, and its callback reads all open pools.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import cache
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-from opentelemetry.context import Context
-from opentelemetry.metrics import CallbackOptions, Histogram, MeterProvider, Observation, get_meter, get_meter_provider
+from opentelemetry.metrics import (
+    CallbackOptions,
+    Counter,
+    Histogram,
+    MeterProvider,
+    Observation,
+    get_meter,
+    get_meter_provider,
+)
 from opentelemetry.util.types import AttributeValue
 
 from mesh_storage.postgres.observer_protocols import PoolStatus
 from mesh_storage.telemetry.attributes import Attributes
+from mesh_storage.telemetry.series import Series
 from mesh_storage.telemetry.server_gauges import GAUGES, Gauge
 from mesh_storage.version import __version__
 
@@ -30,9 +37,6 @@ _BUCKETS_S = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5, 10)
 """The histogram buckets that the semantic conventions recommend for `db.client.operation.duration`, also used for pool
 metrics."""
 _BATCH_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128)
-_MAX_QUEUED = 1000
-"""The soft limit on the number of queued measurements, which is reached if metrics are rarely collected. Above the
-limit, each call to `add` also records the two oldest queued measurements."""
 _STATE = "db.client.connection.state"
 
 Values: TypeAlias = Iterable[tuple[float, Attributes]]
@@ -62,36 +66,6 @@ def alive(names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
             yield key, names[key]
 
 
-class MeasurementQueue:
-    """A thread-safe queue that holds measurements until the next metrics collection, and then records them in order.
-
-    Recording a duration in the OpenTelemetry SDK takes a lock, and costs more than all other telemetry overhead of a
-    call. Recording many measurements in a batch uses less CPU than recording each one between other work.
-    """
-
-    def __init__(self) -> None:
-        self._waiting: deque[tuple[Callable[..., Any], float, Attributes, Context | None]] = deque()
-
-    def add(
-        self, record: Callable[..., Any], value: float, attributes: Attributes, context: Context | None = None
-    ) -> None:
-        """Queue a call to an instrument's `record` or `add` method. `context` is the related span's context."""
-        self._waiting.append((record, value, attributes, context))
-        if len(self._waiting) > _MAX_QUEUED:
-            self._record(2)
-
-    def flush(self) -> None:
-        self._record(len(self._waiting))
-
-    def _record(self, number: int) -> None:
-        for _ in range(number):
-            try:
-                record, value, attributes, context = self._waiting.popleft()
-            except IndexError:  # Another thread has emptied the queue.
-                return
-            record(value, attributes, context)
-
-
 class Instruments:
     """The OpenTelemetry instruments of one meter provider.
 
@@ -102,11 +76,15 @@ class Instruments:
         self._meter = get_meter(SCOPE, __version__, meter_provider=provider)
         self.pools: WeakKeyDictionary[PoolStatus, MetricSource] = WeakKeyDictionary()
         """The pools that each metrics collection reads, as long as they are open."""
-        self.deferred = MeasurementQueue()
-        """The measurements that will be recorded at the next metrics collection."""
+        self._series: dict[object, Series] = {}
         self._describe_calls()
         self._describe_pool()
         self._describe_runtime()
+
+    def get_series(self, instrument: Histogram | Counter, attributes: Attributes) -> Series:
+        """Return the buffer for an instrument's measurements with these attributes. Each collection empties it."""
+        key = (id(instrument), *attributes.items())
+        return self._series.get(key) or self._series.setdefault(key, Series(instrument, attributes))
 
     def _describe_calls(self) -> None:
         count = self._meter.create_counter
@@ -202,7 +180,8 @@ class Instruments:
         """
 
         def callback(_options: CallbackOptions) -> Iterable[Observation]:
-            self.deferred.flush()
+            for series in self._series.copy().values():
+                series.flush()
             by_attributes: dict[frozenset[tuple[str, AttributeValue]], list[float]] = {}
             for pool, source in alive(self.pools):
                 for value, attributes in () if pool.closed else read(source, pool):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from weakref import WeakKeyDictionary
 
-from opentelemetry.trace import get_tracer
+from opentelemetry.trace import NoOpTracer, ProxyTracer, ProxyTracerProvider, get_tracer, get_tracer_provider
 
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.observer_protocols import LeaseStatus, PoolStatus, WatchStatus
@@ -14,8 +14,9 @@ from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.telemetry.attributes import of_database, of_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
+from mesh_storage.telemetry.series import Series
 from mesh_storage.telemetry.server_gauges import Gauge, Statistics
-from mesh_storage.telemetry.spans import ObservedMethod, UnitOfWorkSpan
+from mesh_storage.telemetry.spans import ObservedMethod, ObservedUnitOfWork, UnitOfWorkSpan
 from mesh_storage.util import clock
 from mesh_storage.util.fork_safety import renew_after_fork
 from mesh_storage.version import __version__
@@ -41,17 +42,28 @@ class PoolMetrics:
     def __init__(self, telemetry: Telemetry, server: Server, *, statistics: bool = True) -> None:
         self.instruments = instruments_of(telemetry.meter_provider)
         self.tracer = get_tracer(SCOPE, __version__, telemetry.tracer_provider)
-        self.attributes = of_database(server)
-        self.pool_attributes = of_pool(self.attributes)
+        self._describe(server)
         self.waiting = Waiting()
         self.leases = WeakKeyDictionary[LeaseStatus, str]()
         """Maps each acquired lease to its name."""
         self.watches = WeakKeyDictionary[WatchStatus, str]()
         """Maps each watch to the names of the repositories or tables that it watches."""
-        self.operations: dict[tuple[str, str], ObservedMethod] = {}
         self._telemetry = telemetry
         self._has_statistics = statistics and telemetry.statistics
         self._statistics: Statistics | None = None
+
+    def _describe(self, server: Server) -> None:
+        """Set the attributes, and everything that is derived from them."""
+        instruments = self.instruments
+        self.attributes = of_database(server)
+        self.pool_attributes = of_pool(self.attributes)
+        self.operations: dict[tuple[str, str], ObservedMethod] = {}
+        self.committed_units = instruments.get_series(
+            instruments.unit_duration, self.pool_attributes | {"mesh_storage.outcome": "committed"}
+        )
+        self._wait_times = instruments.get_series(instruments.wait_time, self.pool_attributes)
+        self._use_times = instruments.get_series(instruments.use_time, self.pool_attributes)
+        self._batch_sizes: dict[str, Series] = {}
 
     def of_replica(self, server: Server) -> PoolMetrics:
         """Return a `PoolMetrics` for a replica's pool. Server statistics are read only from the primary."""
@@ -59,9 +71,7 @@ class PoolMetrics:
 
     def open(self, pool: PoolStatus, server: Server) -> None:
         """Register a pool whose server is ready, so that metrics collections include it."""
-        self.attributes = of_database(server)  # A bundled server gets its address when it starts.
-        self.pool_attributes = of_pool(self.attributes)
-        self.operations.clear()
+        self._describe(server)  # A bundled server gets its address when it starts.
         if self._has_statistics and self._statistics is None:
             self._statistics = Statistics(server.connect)
         self.instruments.pools[pool] = self
@@ -75,8 +85,12 @@ class PoolMetrics:
         """Reset the waiter count in a forked child, because the waiters belong to the parent process."""
         self.waiting.clear()
 
-    def begin(self, retry: Retry | None) -> UnitOfWorkSpan:
-        """Start the span for a unit of work. `retry` identifies the function being run and its attempt number."""
+    def begin(self, retry: Retry | None) -> ObservedUnitOfWork:
+        """Start to record a unit of work. `retry` identifies the function being run and its attempt number."""
+        kind = type(self.tracer)
+        # The application may set the global provider at any time.
+        if kind is NoOpTracer or (kind is ProxyTracer and type(get_tracer_provider()) is ProxyTracerProvider):
+            return ObservedUnitOfWork(self, retry)
         return UnitOfWorkSpan(self, retry)
 
     def lent(self, begun: float) -> float:
@@ -85,11 +99,11 @@ class PoolMetrics:
         Return the current time.
         """
         now = clock.now()
-        self.instruments.deferred.add(self.instruments.wait_time.record, now - begun, self.pool_attributes)
+        self._wait_times.add(now - begun)
         return now
 
     def returned(self, lent_at: float) -> None:
-        self.instruments.deferred.add(self.instruments.use_time.record, clock.now() - lent_at, self.pool_attributes)
+        self._use_times.add(clock.now() - lent_at)
 
     def connected(self, seconds: float) -> None:
         self.instruments.create_time.record(seconds, self.pool_attributes)
@@ -114,13 +128,16 @@ class PoolMetrics:
 
     def count_batch(self, operation: str, size: int) -> None:
         """Record the number of direct calls that one statement has executed."""
-        attributes = self.pool_attributes | {"db.operation.name": operation}
-        self.instruments.deferred.add(self.instruments.batch_size.record, size, attributes)
+        sizes = self._batch_sizes.get(operation)
+        if sizes is None:
+            attributes = self.pool_attributes | {"db.operation.name": operation}
+            sizes = self._batch_sizes[operation] = self.instruments.get_series(self.instruments.batch_size, attributes)
+        sizes.add(size)
 
     def count_cache_lookup(self, operation: str, *, hit: bool) -> None:
         """Count a cache hit or miss for a read operation such as `state.get`."""
         attributes = {"db.operation.name": operation, "mesh_storage.cache.result": "hit" if hit else "miss"}
-        self.instruments.deferred.add(self.instruments.cache_lookups.add, 1, self.pool_attributes | attributes)
+        self.instruments.get_series(self.instruments.cache_lookups, self.pool_attributes | attributes).add(1)
 
     def count_delivery_failure(self, error: BaseException, outcome: str) -> None:
         """Count a failed delivery. `outcome` is `retried`, `dead` (dead-lettered) or `lost` (its lease was lost)."""

@@ -13,6 +13,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
 from mesh_storage.telemetry.instruments import Instruments
+from mesh_storage.telemetry.series import Series
 from mesh_storage.telemetry.server_gauges import COLLECTIONS
 
 _MULTI_TABLE_OPERATIONS = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
@@ -28,6 +29,7 @@ class SpanSource(Protocol):
     attributes: Attributes
     pool_attributes: Attributes
     operations: dict[tuple[str, str], ObservedMethod]
+    committed_units: Series
 
 
 class ObservedMethod:
@@ -42,8 +44,11 @@ class ObservedMethod:
             self.attributes["db.collection.name"] = collections[0]
         self.summary = " ".join([self.name, *collections])
         self._is_batch = method.endswith("_many") and not method.startswith("get_")
-        self._defer = source.instruments.deferred.add
-        self._record = source.instruments.operation_duration.record
+        self._instruments = source.instruments
+        self._successes = self._get_durations({})
+
+    def _get_durations(self, failure: Attributes) -> Series:
+        return self._instruments.get_series(self._instruments.operation_duration, self.attributes | failure)
 
     def span_attributes(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Attributes:
         """Return the span attributes of a call. A batch operation also gets its batch size, unless the size is 1."""
@@ -58,8 +63,8 @@ class ObservedMethod:
         """Record the duration and error of a call that started at `begun` (a `time.perf_counter` value)."""
         seconds = time.perf_counter() - begun
         failure = None if error is None else of_failure(error)
-        attributes = self.attributes if failure is None else self.attributes | failure
-        self._defer(self._record, seconds, attributes, None if span is None else span.end(seconds, failure))
+        durations = self._successes if failure is None else self._get_durations(failure)
+        durations.add(seconds, None if span is None else span.end(seconds, failure))
 
 
 class CallSpan:
@@ -92,8 +97,10 @@ class CallSpan:
         return self._context
 
 
-class UnitOfWorkSpan:
-    """Records the span and metrics of one unit of work."""
+class ObservedUnitOfWork:
+    """Records the metrics of one unit of work."""
+
+    __slots__ = ("_context", "_outcome", "_source", "_started_at", "calls")
 
     def __init__(self, source: SpanSource, retry: Retry | None) -> None:
         self.calls: dict[str, int] = {}
@@ -101,23 +108,11 @@ class UnitOfWorkSpan:
         self._outcome = "rolled_back"
         """The outcome of the most recent commit."""
         self._source = source
-        attempt = 1
-        name = "unit_of_work"
-        if retry is not None:
-            attempt += retry.failures
-            qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
-            if retry.work is not None:  # The retry of a direct call has no function of the caller's.
-                name += f" {qualified.rpartition('<locals>.')[2]}"
-            if retry.failures:
-                source.instruments.retries.add(1, source.pool_attributes | {"error.type": retry.reason})
+        self._context: context.Context | None = None
+        """The context of the unit of work's span, if one is being recorded."""
+        if retry is not None and retry.failures:
+            source.instruments.retries.add(1, source.pool_attributes | {"error.type": retry.reason})
         self._started_at = time.perf_counter()
-        self._started_ns = time.time_ns()
-        self._span = source.tracer.start_span(
-            name, attributes=source.pool_attributes | {"mesh_storage.attempt": attempt}, start_time=self._started_ns
-        )
-        self._recording = self._span.is_recording()
-        self._context = trace.set_span_in_context(self._span) if self._recording else None
-        self._token = None if self._context is None else context.attach(self._context)
 
     def operation(self, repository: str, method: str) -> ObservedMethod:
         """Return the `ObservedMethod` for a repository method. It is created once per storage and then cached."""
@@ -137,22 +132,48 @@ class UnitOfWorkSpan:
     ) -> CallSpan | None:
         """Count a call, and start its span if the unit of work's span is being recorded."""
         self.calls[operation.name] = self.calls.get(operation.name, 0) + 1
-        if not self._recording:
+        if self._context is None:
             return None
         return CallSpan(self._source.tracer, operation, operation.span_attributes(args, kwargs), current=current)
 
     def end(self, error: BaseException | None) -> None:
-        """End the unit of work's span, recording its duration, its outcome and any exception from its block."""
-        seconds = time.perf_counter() - self._started_at
-        failure = {} if error is None else of_failure(error)
-        outcome = {"mesh_storage.outcome": self._outcome}
-        instruments = self._source.instruments
-        attributes = self._source.pool_attributes | outcome | failure
-        instruments.deferred.add(instruments.unit_duration.record, seconds, attributes, self._context)
+        """Record the unit of work's duration, its outcome and any exception from its block."""
+        self._finish(time.perf_counter() - self._started_at, None if error is None else of_failure(error))
+
+    def _finish(self, seconds: float, failure: Attributes | None) -> None:
+        source = self._source
+        durations = source.committed_units
+        if failure or self._outcome != "committed":
+            attributes = source.pool_attributes | {"mesh_storage.outcome": self._outcome} | (failure or {})
+            durations = source.instruments.get_series(source.instruments.unit_duration, attributes)
+        durations.add(seconds, self._context)
+
+
+class UnitOfWorkSpan(ObservedUnitOfWork):
+    """Records the span of one unit of work in addition to its metrics."""
+
+    def __init__(self, source: SpanSource, retry: Retry | None) -> None:
+        super().__init__(source, retry)
+        self._started_ns = time.time_ns()
+        attempt = 1
+        name = "unit_of_work"
+        if retry is not None:
+            attempt += retry.failures
+            qualified = getattr(retry.work, "__qualname__", type(retry.work).__qualname__)
+            if retry.work is not None:  # The retry of a direct call has no function of the caller's.
+                name += f" {qualified.rpartition('<locals>.')[2]}"
+        self._span = source.tracer.start_span(
+            name, attributes=source.pool_attributes | {"mesh_storage.attempt": attempt}, start_time=self._started_ns
+        )
+        self._context = trace.set_span_in_context(self._span) if self._span.is_recording() else None
+        self._token = None if self._context is None else context.attach(self._context)
+
+    def _finish(self, seconds: float, failure: Attributes | None) -> None:
+        super()._finish(seconds, failure)
         # Some frameworks end a unit of work in another thread or task, where the context token cannot be detached.
         if self._token is not None and trace.get_current_span() is self._span:
             context.detach(self._token)
-        self._span.set_attributes(outcome)
+        self._span.set_attributes({"mesh_storage.outcome": self._outcome})
         if failure:
             _set_failure(self._span, failure)
         self._span.end(self._started_ns + round(seconds * 1e9))
