@@ -36,7 +36,8 @@ def _create_app(url: str, plan: Plan) -> FastAPI:
             app.state.storage = storage
             app.state.service = service = FeatureService(storage, plan)
             stop = asyncio.Event()
-            grace = min(LOST_AFTER_S, plan.seconds / 6)  # With the full period, a short run would never check.
+            # A run must outlast its grace period. A short period is renewed so often that it would distort a capacity.
+            grace = min(LOST_AFTER_S, plan.seconds / 6) if plan.soak else None
             for name in service.tenants:
                 tenant.set(name)
                 tasks.create_task(storage.every(f"{name}/lost", MARK_LOST_EVERY_S, _alert, grace=grace, stop=stop))
