@@ -54,7 +54,7 @@ async def long_poll(  # noqa: C901
         raise InvalidInputError("receive must be the ASGI callable, such as request.receive", field="receive")
     # The claim runs in the caller's task, because each further task of a waiting request slows the garbage collector.
     timeout = asyncio.timeout(None)
-    may_cancel = bool(wait)  # Only a long poll requeues its deliveries when it is cancelled.
+    may_cancel = False
 
     async def wait_for_disconnect() -> None:
         try:
@@ -68,6 +68,10 @@ async def long_poll(  # noqa: C901
     unsent: list[Delivery] = []
     try:
         async with timeout:
+            if disconnect.done():  # An eager task factory has already run the task.
+                disconnect.result()
+                return []
+            may_cancel = bool(wait)  # Only a long poll requeues its deliveries when it is cancelled.
             unsent = await storage.messages.claim(
                 receiver, limit=limit, lease=lease, max_attempts=max_attempts, wait=wait
             )

@@ -6,6 +6,10 @@
 
 -- part: upgrade
 DO $do$
+DECLARE
+    is_new boolean := pg_catalog.to_regproc(
+        pg_catalog.format('%I.mesh_delivery_hint', pg_catalog.current_schema())
+    ) IS NULL;
 BEGIN
     EXECUTE pg_catalog.format(
         $create$
@@ -42,5 +46,7 @@ BEGIN
             $sum$CAST(CAST('x' || encode(sha256(convert_to(d.receiver, 'UTF8')), 'hex') AS bit(20)) AS integer)$sum$
         )
     );
-    GRANT EXECUTE ON FUNCTION mesh_delivery_hint(timestamptz, text[], integer) TO PUBLIC;
+    IF is_new THEN
+        GRANT EXECUTE ON FUNCTION mesh_delivery_hint(timestamptz, text[], integer) TO PUBLIC;
+    END IF;
 END $do$

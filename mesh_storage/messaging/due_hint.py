@@ -57,7 +57,7 @@ class CallerScope:
     is_expecting: bool = False
     """Whether the hint has just announced a delivery, so that the claim needs no probe."""
     misled_at: float | None = None
-    """When the hint first announced a delivery that the caller could not claim, from `clock.now()`."""
+    """When the hint first announced a delivery that this caller did not get, from `clock.now()`."""
 
 
 class ChecksumIndex:

@@ -161,3 +161,7 @@ def test_restore_and_repair_create_the_hint(mesh_storage_url, raw, tmp_path):
     raw.execute("DROP FUNCTION mesh_delivery_hint")
     schema.repair(mesh_storage_url)
     assert raw.execute(HINT).fetchall() == [([], [])]
+    raw.execute("REVOKE EXECUTE ON FUNCTION mesh_delivery_hint FROM PUBLIC")
+    schema.repair(mesh_storage_url)
+    is_open = "SELECT has_function_privilege('public', 'mesh_delivery_hint'::regproc, 'EXECUTE')"
+    assert raw.execute(is_open).fetchone() == (False,)

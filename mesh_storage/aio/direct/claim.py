@@ -53,8 +53,8 @@ class _ClaimCall(AsyncCall):
         self.claimed_separately = await uow.messages.claim(
             receiver, limit=limit, lease=lease, max_attempts=max_attempts
         )
-        if scope is not None and not self.claimed_separately:
-            scope.misled_at = scope.misled_at or (now() if scope.is_expecting else None)
+        if scope is not None and scope.is_expecting and not self.claimed_separately:
+            scope.misled_at = scope.misled_at or now()
         return self.claimed_separately
 
     def leased(self) -> list[Delivery]:

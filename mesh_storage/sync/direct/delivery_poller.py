@@ -34,6 +34,7 @@ logger = logging.getLogger("mesh_storage")
 _INTERVAL_S = 0.1
 _IDLE_S = 1.0
 _CROWD = 100
+"""Behind this many unbatched calls, a claim would wait about as long as the next poll."""
 _RECHECKED = 10
 """The number of waiting receivers that each poll looks up again, to find rows that were restored or backdated."""
 _WOKEN_AT_ONCE = 250
@@ -286,6 +287,8 @@ class DeliveryPoller:
     def _wake_receiver(self, name: str, unassigned: int, *, is_new: bool) -> None:
         for waiter in self._waiters.get(name, ()):
             scope = waiter.scope
+            if scope is not None and scope.is_restricted and unassigned <= 0:  # Many tenants may share this name.
+                scope.misled_at = scope.misled_at or clock.now()
             if scope is not None and scope.misled_at is not None:
                 # The delivery may belong to another tenant, and stay due indefinitely.
                 waiter.is_deferred = True
@@ -295,10 +298,8 @@ class DeliveryPoller:
                     self._budget.add(waiter, delay=clock.now() - scope.misled_at)
             elif scope is None or scope.table in (None, self._query.table):
                 self._query.unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
-                if unassigned <= 0:
-                    break
-                if not waiter.is_woken:
-                    unassigned -= 0 if scope is not None and scope.is_restricted else waiter.limit
+                if unassigned > 0 and not waiter.is_woken:
+                    unassigned -= 1 if scope is not None and scope.is_restricted else waiter.limit
                     waiter.wake()
 
     def _end(self, task: object) -> None:

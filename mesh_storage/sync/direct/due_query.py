@@ -30,6 +30,8 @@ logger = logging.getLogger("mesh_storage")
 
 _TIMEOUT_S = 2.0
 _HINT_RETRY_S = 1.0
+_REJECTED_HINT_RETRY_S = 30.0
+"""The pause after a permanent error, each of which the server logs."""
 _CLOCK_SKEW = timedelta(seconds=0.5)
 """How far the coordinator's clock, which dates some deliveries, may be behind a worker's clock."""
 _OPTIONS = TransactionOptions(read_only=True)
@@ -90,7 +92,8 @@ class DueQuery:
                 self.failure = error if is_lasting else None
             elif is_lasting:  # The callers' own roles and connections may still work.
                 self.table = None
-                self._paused_until = clock.now() + _HINT_RETRY_S
+                pause = _HINT_RETRY_S if should_keep_polling(error) else _REJECTED_HINT_RETRY_S
+                self._paused_until = clock.now() + pause
             self._has_failed = True
             self.is_known = not should_keep_polling(error)
             return {}
@@ -120,7 +123,7 @@ class DueQuery:
             raise
         return self._advance(row)
 
-    def _advance(self, row: Row) -> Counter[Any]:
+    def _advance(self, row: Row) -> Counter[str]:
         self.recent = {*row[-2]}
         return self._cursor.advance(row)
 
@@ -131,7 +134,7 @@ class DueQuery:
             self._paused_until = clock.now() + _HINT_RETRY_S
             return {}
         self.table, self.is_only_table = row[:2]
-        counts = self._advance(row[2:])
+        counts: Counter[Any] = self._cursor.advance(row[2:])
         with self._lock:
             self.recent = {*checksums.find(row[-2])}
             return {name: count for checksum, count in counts.items() for name in checksums.find([checksum])}
