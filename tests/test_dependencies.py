@@ -26,6 +26,7 @@ USED = {
     "alembic.runtime.environment:EnvironmentContext.__enter__": "alembic_hooks.py: one migration thread at a time",
     "alembic.runtime.migration:MigrationContext.configure": "ops.py: `opts` marks a caller's transaction",
     "dotenv.parser:parse_stream": "env_file.py: line numbers in .env files",
+    "opentelemetry.trace:ProxyTracer._tracer": "pool_metrics.py: skips spans until there is a global provider",
     "psycopg:AsyncConnection._start_query": "deadline_connection.py: sessions begin transactions like repositories",
     "psycopg:AsyncConnection.wait": "deadline_connection.py: a timeout for each wait on the server",
     "psycopg:Connection._start_query": "deadline_connection.py: sessions begin transactions like repositories",

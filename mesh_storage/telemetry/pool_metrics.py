@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from weakref import WeakKeyDictionary
 
-from opentelemetry.trace import NoOpTracer, ProxyTracer, ProxyTracerProvider, get_tracer, get_tracer_provider
+from opentelemetry.trace import NoOpTracer, ProxyTracer, get_tracer
 
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.observer_protocols import LeaseStatus, PoolStatus, WatchStatus
@@ -87,9 +87,11 @@ class PoolMetrics:
 
     def begin(self, retry: Retry | None) -> ObservedUnitOfWork:
         """Start to record a unit of work. `retry` identifies the function being run and its attempt number."""
-        kind = type(self.tracer)
-        # The application may set the global provider at any time.
-        if kind is NoOpTracer or (kind is ProxyTracer and type(get_tracer_provider()) is ProxyTracerProvider):
+        tracer: object = self.tracer
+        if type(tracer) is ProxyTracer:  # The application may set the global provider at any time.
+            # The public `get_tracer_provider` reads the environment, which took 7 % of a busy event loop's time.
+            tracer = getattr(tracer, "_tracer", None)
+        if type(tracer) is NoOpTracer:
             return ObservedUnitOfWork(self, retry)
         return UnitOfWorkSpan(self, retry)
 
