@@ -74,10 +74,11 @@ _MEASUREMENTS = {
     },
     "listeners": {f"listener: {name}": (f"`{name}`", "{:.1f}") for name in listeners.EVENTS},
     "telemetry": {
-        "telemetry: call": ("metrics of a call", "{:.0f} µs"),
+        "telemetry: call": ("metrics of a call in a unit of work", "{:.0f} µs"),
         "telemetry: unit of work": ("metrics of a unit of work with one call", "{:.0f} µs"),
-        "telemetry: collected": ("metrics of a call, including their collection", "{:.0f} µs"),
-        "telemetry: span": ("metrics and span of a call", "{:.0f} µs"),
+        "telemetry: direct": ("metrics of a direct call that runs alone", "{:.0f} µs"),
+        "telemetry: batched": ("metrics of a direct call in a full batch", "{:.0f} µs"),
+        "telemetry: span": ("metrics and span of a call in a unit of work", "{:.0f} µs"),
     },
     "watched tables": {
         "watched tables: update": ("server CPU for a single update, relative to the library table", "{:.1f}"),
@@ -243,10 +244,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("results", type=Path, nargs="?", default=RESULTS, help="default: benchmarks/results.json")
     parser.add_argument("--page", type=Path, default=PAGE, metavar="FILE", help="default: docs/performance.md")
     parser.add_argument("--targets", type=Path, metavar="FILE", help="also update the table of targets in FILE")
+    parser.add_argument(
+        "--merge", type=Path, metavar="FILE", help="first copy the measurements of a partial run into the results"
+    )
     given = parser.parse_args(arguments)
     report = Report.from_json(given.results.read_text(encoding="utf-8"))
     if report.quick:
         parser.error(f"{given.results} comes from a run with --quick, so its results are not meaningful")
+    if given.merge is not None:
+        partial_run = Report.from_json(given.merge.read_text(encoding="utf-8"))
+        if partial_run.quick or partial_run.failures or partial_run.comparisons:
+            parser.error(f"{given.merge} must come from a run without --quick, failures or comparisons with a baseline")
+        report.measurements |= partial_run.measurements
+        given.results.write_text(report.json(), encoding="utf-8")
     if given.targets is not None:
         text = given.targets.read_text(encoding="utf-8")
         given.targets.write_text(markdown.replace_table(text, "targets", report.format_targets()), encoding="utf-8")

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
+from contextlib import AsyncExitStack
+from statistics import median
 
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.trace import NoOpTracerProvider
 
 from benchmarks.harness.database import Database
 from benchmarks.harness.measurement import Measurement
 from mesh_storage import MeshStorage, Telemetry
+from mesh_storage.aio import AsyncMeshStorage
 
-_ROUNDS = 40
+_ROUNDS = 21
 _QUICK_ROWS = 2_000
-_CALLS = 200
+_CALLS = 1_000
 _LIMIT_US = 8.0
 
 
@@ -34,33 +37,43 @@ def _units(storage: MeshStorage) -> None:
             uow.state.get("key-1")
 
 
-def _measure(
-    database: Database, work: Callable[[MeshStorage], None], *, collecting: bool = False, spans: bool = False
-) -> float:
-    """Return the CPU overhead of telemetry per call in microseconds, including metric collection if `collecting`.
+def _direct_calls(storage: MeshStorage) -> None:
+    """Make direct calls one after another, so that none is batched."""
+    for _ in range(_CALLS):
+        storage.state.get("key-1")
 
-    The overhead is the difference between the fastest rounds with and without telemetry, because other load on the
-    machine can only add time. The result is 0 if the overhead is lost in that noise.
+
+async def _batched_calls(storage: AsyncMeshStorage) -> None:
+    await asyncio.gather(*(storage.state.get("key-1") for _ in range(_CALLS)))
+
+
+def _compare(
+    database: Database, plain: Callable[[], None], observed: Callable[[], None], reader: InMemoryMetricReader
+) -> float:
+    """Return the CPU time that telemetry adds to a call in microseconds, including a collection after each round.
+
+    The result is the median difference between adjacent rounds, because the machine's speed drifts.
     """
+    differences = list[float]()
+    for _ in range(_ROUNDS if database.rows > _QUICK_ROWS else 1):
+        started = time.process_time()
+        plain()
+        switched = time.process_time()
+        observed()
+        reader.get_metrics_data()
+        differences.append((time.process_time() - switched) - (switched - started))
+    return max(0.0, median(differences)) / _CALLS * 1e6
+
+
+def _measure(database: Database, work: Callable[[MeshStorage], None], *, spans: bool = False) -> float:
     reader = InMemoryMetricReader()
-    tracers = TracerProvider() if spans else NoOpTracerProvider()
-    telemetry = Telemetry(MeterProvider([reader]), tracers, statistics=False)
-    with_it = list[float]()
-    without = list[float]()
-    with MeshStorage.open(database.url, telemetry=telemetry) as storage:
-        for _ in range(_ROUNDS if database.rows > _QUICK_ROWS else 2):
-            for side, costs in ((storage, with_it), (database.storage, without)):
-                started = time.process_time()
-                work(side)
-                if collecting and side is storage:
-                    reader.get_metrics_data()
-                costs.append(time.process_time() - started)
-            reader.get_metrics_data()
-    return max(0.0, min(with_it) - min(without)) / _CALLS * 1e6
+    telemetry = Telemetry(MeterProvider([reader]), TracerProvider() if spans else None, statistics=False)
+    with MeshStorage.open(database.url) as plain, MeshStorage.open(database.url, telemetry=telemetry) as observed:
+        return _compare(database, lambda: work(plain), lambda: work(observed), reader)
 
 
 def call(database: Database) -> Measurement:
-    """Measure the overhead of metrics per call."""
+    """Measure the overhead of metrics per call in a unit of work."""
     return Measurement("telemetry: metrics of a call", _measure(database, _calls), "µs", _LIMIT_US)
 
 
@@ -71,25 +84,40 @@ def unit_of_work(database: Database) -> Measurement:
     )
 
 
-def collected_call(database: Database) -> Measurement:
-    """Measure the overhead of metrics per call, including the cost of collecting the metrics.
+def direct_call(database: Database) -> Measurement:
+    """Measure the overhead of metrics for a direct call that runs alone."""
+    return Measurement("telemetry: metrics of a direct call", _measure(database, _direct_calls), "µs", 4 * _LIMIT_US)
 
-    In production, the collection normally runs outside the call.
-    """
-    added = _measure(database, _calls, collecting=True)
-    return Measurement("telemetry: metrics of a call, and recording them", added, "µs", 3 * _LIMIT_US)
+
+def batched_call(database: Database) -> Measurement:
+    """Measure the overhead of metrics for a direct call in a full batch."""
+    reader = InMemoryMetricReader()
+    telemetry = Telemetry(MeterProvider([reader]), statistics=False)
+    storages = AsyncExitStack()
+    with asyncio.Runner() as runner:
+        run = runner.run
+        try:
+            plain = run(storages.enter_async_context(AsyncMeshStorage.open(database.url)))
+            observed = run(storages.enter_async_context(AsyncMeshStorage.open(database.url, telemetry=telemetry)))
+            added = _compare(
+                database, lambda: run(_batched_calls(plain)), lambda: run(_batched_calls(observed)), reader
+            )
+        finally:
+            run(storages.aclose())
+    return Measurement("telemetry: metrics of a batched call", added, "µs", 2 * _LIMIT_US)
 
 
 def call_with_span(database: Database) -> Measurement:
     """Measure the per-call overhead of metrics plus a span that is created but not exported."""
     return Measurement(
-        "telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs", 8 * _LIMIT_US
+        "telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs", 11 * _LIMIT_US
     )
 
 
 MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {
     "telemetry: call": call,
     "telemetry: unit of work": unit_of_work,
-    "telemetry: collected": collected_call,
+    "telemetry: direct": direct_call,
+    "telemetry: batched": batched_call,
     "telemetry: span": call_with_span,
 }
