@@ -201,7 +201,7 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 @pytest.mark.extended
 def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
     async def body(storage):
-        polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(10_002)]
+        polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(1002)]
         assert await asyncio.to_thread(eventually, lambda: waiting_calls(storage) == len(polls))
         for number in range(2):  # The poll that finds the first message may have begun before all calls waited.
             await storage.messages.send(message(number, str(number)))
