@@ -27,6 +27,11 @@ _BAD_PLAN_LIFE = 1 / 60
 A plan that was chosen for a small table stays in use until the server analyzes the table, which may take a minute. With
 such an outdated plan, claiming deliveries from a queue that had grown took 50 times as long.
 """
+_MAX_BACKOFF = 8
+"""The largest factor by which that time grows while each new plan seems slow too.
+
+A busy event loop or disk makes good plans look slow. Without a backoff, a fleet had a third of its statements planned.
+"""
 _SLOWER = 3
 _MARGIN_S = 0.001
 """An execution counts as slow if its duration exceeds `3 * fastest + 1 ms`, where `fastest` is the best time so far."""
@@ -39,7 +44,7 @@ _END = ExecStatus.PIPELINE_SYNC.value
 class Prepared:
     """A statement prepared on one connection, with the adapters for its parameters and result columns."""
 
-    def __init__(self, statement: Statement, context: AdaptContext) -> None:
+    def __init__(self, statement: Statement, context: AdaptContext, previous: Prepared | None = None) -> None:
         self.sql, self.values, self.formats = statement.numbered
         self.format = int(statement.binary)
         self.is_reused = True
@@ -49,6 +54,9 @@ class Prepared:
         """The server-side names of the prepared statement, keyed by parameter types."""
         self._prepared_at = clock.now()
         self.outdated_at = self._prepared_at + PLAN_LIFE_S
+        self._backoff: int = 1 if previous is None else previous.next_backoff
+        self.next_backoff = 1
+        """The backoff factor of the plan that will replace this one."""
         self._fastest = math.inf
         self._was_slow = False
         self.has_loaders = False
@@ -58,7 +66,9 @@ class Prepared:
         """Record the duration of an execution. Two consecutive slow executions mark the query plan as bad."""
         is_slow = seconds > _SLOWER * self._fastest + _MARGIN_S
         if is_slow and self._was_slow:
-            self.outdated_at = self._prepared_at + PLAN_LIFE_S * _BAD_PLAN_LIFE
+            self.outdated_at = self._prepared_at + PLAN_LIFE_S * _BAD_PLAN_LIFE * self._backoff
+            if clock.now() < self.outdated_at:
+                self.next_backoff = min(2 * self._backoff, _MAX_BACKOFF)
         elif seconds < self._fastest:
             self._fastest = seconds
         self._was_slow = is_slow

@@ -559,6 +559,20 @@ def test_prepared_plan_is_kept_for_one_minute_unless_it_slows_down() -> None:
     assert prepared.outdated_at <= clock.now() + 1
 
 
+def test_replanning_backs_off_only_while_new_plans_seem_slow_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    prepared = None
+    lives: list[float] = []
+    for slow_after in (0, 0, 0, 0, 30, 0):
+        monkeypatch.setattr(clock, "now", partial(float, 0))
+        prepared = Prepared(MESSAGES.select, psycopg.adapters, prepared)
+        monkeypatch.setattr(clock, "now", partial(float, slow_after))
+        for seconds in (0.001, 0.02, 0.02):
+            prepared.took(seconds)
+        lives.append(prepared.outdated_at)
+    monkeypatch.undo()
+    assert lives == [1, 2, 4, 8, 8, 1]
+
+
 @pytest.mark.extended
 def test_prepared_statement_switches_to_index_scan_after_table_grows(mesh_storage_url: str) -> None:
     scans = text("SELECT seq_scan FROM pg_stat_xact_user_tables WHERE relname = 'mesh_node_state'")

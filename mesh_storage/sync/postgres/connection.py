@@ -325,7 +325,7 @@ class ServerConnection(DeadlineConnection):
 
     def _new_prepared(self, statement: Statement) -> Prepared:
         """Create and cache the entry for a statement that is not prepared yet. If the cache is full, clear it first."""
-        prepared = Prepared(statement, self._cursor)
+        prepared = Prepared(statement, self._cursor, self._statements.get(statement))
         if self.search_path_changed or not statement.is_reused:
             prepared.is_reused = False
             return prepared
