@@ -174,6 +174,13 @@ def test_storage_opened_before_distribution_keeps_working(new_cluster):
         schema.upgrade(url)
         with MeshStorage.open(url) as storage:
             storage.run(work)
+            storage.messages.send_many(message("early") for _ in range(9))
+            first, *others = storage.messages.claim("early", limit=9, lease=600)
+            storage.messages.ack(first, result=b"ok")
             schema.distribute(url)
+            for delivery in others:
+                with storage.begin() as uow:
+                    assert uow.messages.ack(delivery.receipt, result=b"ok")
+                    assert not uow.messages.ack(delivery.receipt, result=b"ok")
             storage.run(work)
             storage.run(work)

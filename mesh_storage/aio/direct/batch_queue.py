@@ -71,6 +71,7 @@ class AsyncBatchQueue:
         """The sender that will take the next batch, or None if all senders are busy."""
         self._watchdog: object = None
         self.is_overloaded = False
+        self.last_batch_size = 0
 
     def submit(self, call: AsyncCall) -> None:
         """Queue a call. The caller then waits for the call's signal."""
@@ -125,6 +126,7 @@ class AsyncBatchQueue:
             for call in calls:
                 call.state = "sent"
             self.senders.setdefault(sender, set()).update(calls)
+            self.last_batch_size = len(taken)
             sender.busy_since = now()
             if self._collector is sender:
                 self._collector = None

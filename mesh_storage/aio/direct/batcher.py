@@ -87,7 +87,8 @@ class AsyncBatcher:
             raise _reject(call)
         has_queue = worker is not None if is_routed else call.item is not None
         is_batchable = has_queue and self._pool.listeners.allow_sharing()
-        may_bypass = not queue.senders and not call.is_long_poll
+        # Bursts recur: acknowledgments follow each poll. Their first calls would each take a statement and a commit.
+        may_bypass = not queue.senders and not call.is_long_poll and queue.last_batch_size <= self._max_bypassing
         if call.key is not None and not call.has_key and call.outcome is None:
             call.kind = kind if is_batchable else None
             with self._lock:

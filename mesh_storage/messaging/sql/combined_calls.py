@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mesh_storage.messaging.sql.claim import DELIVERY, DELIVERY_COLUMNS, MESSAGE_COLUMNS, MESSAGES
 from mesh_storage.messaging.sql.common import LANES_ARE_LOCKED, expecting_one, statement
-from mesh_storage.messaging.sql.settle import IS_HELD, is_of_lease, lease_rows, lock_lanes
+from mesh_storage.messaging.sql.settle import IS_HELD, REPLACE_OUTCOME, is_of_lease, lease_rows, lock_lanes
 
 _NULLS = ", ".join(["NULL"] * (len(DELIVERY) + len(MESSAGES.names)))
 CLAIM_EACH = statement(
@@ -54,8 +54,7 @@ ACK_EACH = statement(
     ), recorded AS (
         INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
         SELECT receiver, message_id, token, 'done', content, clock_timestamp() FROM removed WHERE content IS NOT NULL
-        ON CONFLICT (message_id, receiver) DO UPDATE SET
-            token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
+        {REPLACE_OUTCOME}
     )
     SELECT receiver, message_id, key, seq FROM removed
     """

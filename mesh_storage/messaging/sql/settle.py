@@ -130,6 +130,23 @@ def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
 _ACK = "DELETE FROM mesh_deliveries AS d WHERE d.key IS NULL AND"
 _ATTEMPT = "UPDATE mesh_deliveries AS d SET attempts = :attempts WHERE"
 ACK_ONE = statement(f"{_ACK} {_match_one()}")
+REPLACE_OUTCOME = """
+    ON CONFLICT (message_id, receiver) DO UPDATE SET
+        token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
+"""
+ACK_ONE_WITH_RESULT = statement(
+    f"""
+    WITH removed AS ({_ACK} {_match_one()} RETURNING d.receiver, d.message_id, d.token), recorded AS (
+        INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
+        SELECT receiver, message_id, token, 'done', :result, {CLOCK_TIMESTAMP} FROM removed {REPLACE_OUTCOME}
+    )
+    SELECT CAST(receiver AS text), message_id FROM removed
+    """
+)
+"""Deletes a leased delivery that has no ordering key, and records its result. It is meant for a single server.
+
+The cast keeps the prepared statement valid when `distribute` changes the column's type.
+"""
 ATTEMPT = statement(f"{_ATTEMPT} {_match_one()}")
 ACK_AND_ATTEMPT = {
     (several, next_first): _ack_and_attempt(several=several, next_first=next_first)

@@ -73,6 +73,7 @@ class BatchQueue:
         """The sender that will take the next batch, or None if all senders are busy."""
         self._watchdog: object = None
         self.is_overloaded = False
+        self.last_batch_size = 0
 
     def submit(self, call: Call) -> None:
         """Queue a call. The caller then waits for the call's signal."""
@@ -127,6 +128,7 @@ class BatchQueue:
             for call in calls:
                 call.state = "sent"
             self.senders.setdefault(sender, set()).update(calls)
+            self.last_batch_size = len(taken)
             sender.busy_since = now()
             if self._collector is sender:
                 self._collector = None

@@ -122,6 +122,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         groups = self._group_for_statement(deliveries, receiver)
         has_changed = False
         if checked_result is not None:
+            if [*map(len, groups)] == [1] and groups[0][0].key is None and self._is_single_server():
+                return self._acknowledge_with_result(groups[0][0], checked_result)
             self._transaction.require_transaction()
         for group in groups:
             held = self._acknowledge(group)
@@ -490,12 +492,27 @@ class DeliveryQueue(KeyedRepository[Message]):
         elif all(delivery.key is None and delivery.message.to_node for delivery in group):
             held = self._on_leases(settle_sql.ACK, group)
         if len(held) < len(group):
-            # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
-            self._transaction.require_transaction()
-            keyed = self._on_leases(settle_sql.ACK_ANY, group)
-            self._advance(settle_sql.heads(keyed))
-            held += keyed
+            held += self._acknowledge_keyed(group)
         return held
+
+    def _acknowledge_keyed(self, group: list[Delivery]) -> list[Row]:
+        # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
+        self._transaction.require_transaction()
+        held = self._on_leases(settle_sql.ACK_ANY, group)
+        self._advance(settle_sql.heads(held))
+        return held
+
+    def _acknowledge_with_result(self, delivery: Delivery, result: bytes) -> bool:
+        """Acknowledge one delivery like `ack`, in one statement unless it has an ordering key or its lease is lost."""
+        if self._transaction.options.timeout is not None:  # A call that times out must know that it changed nothing.
+            self._transaction.require_transaction()
+        parameters = {**settle_sql.lease(delivery), "result": result}
+        held = answered = self._transaction.fetch_all(settle_sql.ACK_ONE_WITH_RESULT, parameters)
+        if not held:
+            held = self._acknowledge_keyed([delivery])
+            answered = self._record_results(held, [delivery], result)
+        self._check_settled(answered, [delivery])
+        return bool(held)
 
     def _record_results(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
         """Store `result` for the deliveries that were just acknowledged.
