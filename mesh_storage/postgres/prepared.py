@@ -55,7 +55,7 @@ class Prepared:
         self._prepared_at = clock.now()
         self.outdated_at = self._prepared_at + PLAN_LIFE_S
         self._backoff: int = 1 if previous is None else previous.next_backoff
-        self.next_backoff = 1
+        self.next_backoff: int = 1
         """The backoff factor of the plan that will replace this one."""
         self._fastest = math.inf
         self._was_slow = False
