@@ -1,4 +1,4 @@
-"""Add the function that tells the long polls of all tenants when to claim."""
+"""Add the function that tells the long polls of all tenants when to claim, and turn off JIT in a trigger."""
 
 from alembic import op
 
@@ -10,12 +10,14 @@ oldest_release = "0028"
 
 
 def upgrade() -> None:
-    """Create the function, which locks no table."""
+    """Create the functions, which locks no table."""
     ops.set_short_lock_timeout()
     ops.run_frozen(revision, "upgrade")
+    ops.run_frozen(revision, "trigger")
 
 
 def downgrade() -> None:
-    """Drop the function."""
+    """Drop the new function, and restore the trigger function."""
     ops.set_short_lock_timeout()
+    ops.run_frozen(revision, "downgrade")
     op.execute("DROP FUNCTION IF EXISTS mesh_delivery_hint")

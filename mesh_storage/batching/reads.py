@@ -62,6 +62,7 @@ class _ModelRead(Operation):
     """
 
     writes = is_sharded = False
+    weight = 16  # Every request looks up a token, so a smaller share would starve the calls that follow it.
 
     def __init__(self, repository: str, model: ModelInfo[Any], unique: str | None) -> None:
         self.name = f"{repository}.get"

@@ -26,8 +26,11 @@ from mesh_storage.postgres.statement import IDENTITIES, Row
 _VALUE = internal("value")
 _WANTED = internal("wanted")
 _POSITION = internal("position")
-_MAX_ROWS = 1000
-"""Limits the result of a batch if the database lacks a unique constraint that the model declares."""
+_MAX_ROWS = 4096
+"""Limits the result of a batch if the database lacks a unique constraint that the model declares.
+
+It must exceed the size of a batch, whose calls would otherwise all run again separately.
+"""
 
 
 class BatchLookup:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -12,9 +13,10 @@ from sqlalchemy.dialects.postgresql import CITEXT
 from sqlalchemy.orm import DeclarativeBase, Mapped, aliased, mapped_column, sessionmaker, with_loader_criteria
 
 from mesh_storage import ConflictError, Mesh, MeshStorageError
+from mesh_storage.aio import AsyncMeshStorage
 from tests.support import batches, both_apis
 from tests.support.batches import outcomes
-from tests.support.helpers import executed
+from tests.support.helpers import executed, listening
 from tests.telemetry.recorder import Recorder
 
 always_batched = batches.always_batched
@@ -152,7 +154,7 @@ def test_other_criteria_run_as_general_queries(open_storage) -> None:
     assert not any("unnest" in statement for statement in statements)
 
 
-@pytest.mark.parametrize("copies", [2, 2000])
+@pytest.mark.parametrize("copies", [2, 5000])
 def test_duplicates_fail_only_their_own_lookup(open_storage, raw, copies: int) -> None:
     raw.execute("ALTER TABLE badges DROP CONSTRAINT badges_name_key")
     raw.execute(f"INSERT INTO badges (id, name) SELECT -n, 'bob' FROM generate_series(1, {copies}) AS n")
@@ -182,3 +184,17 @@ def test_lookup_sees_a_deletion_at_once_and_keeps_its_name_in_telemetry(open_sto
         assert outcomes(storage, calls) == [None, None]
     assert recorder.by("db.client.operation.duration", "db.operation.name") == {"badges.find": 4}
     assert recorder.by("mesh_storage.batch.size", "db.operation.name") == {"badges.get": 2}
+
+
+def test_burst_of_lookups_is_served_in_large_batches(mesh_storage_url) -> None:
+    statements = []
+
+    async def look_up():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            mesh = await storage.meshes.add(Mesh(name="office"))
+            with listening("after_cursor_execute", lambda *_: statements.append(1)):
+                found = await asyncio.gather(*(storage.meshes.get(mesh.id) for _ in range(3000)))
+        assert {row.name for row in found} == {"office"}
+
+    asyncio.run(look_up())
+    assert len(statements) == 2

@@ -63,7 +63,7 @@ ONE_SERVER = (
         discard_sql.RELEASE[SEVERAL_RECEIVERS],
     ),
     *(discard_sql.DISCARD_EXPIRED[SEVERAL_RECEIVERS], discard_sql.DISCARD_ORPHANED[SEVERAL_RECEIVERS]),
-    *(combined_calls.CLAIM_EACH, combined_calls.ACK_EACH),
+    *(combined_calls.CLAIM_EACH, combined_calls.ACK_EACH, delete_sql.WITHDRAW),
     *(delete_sql.DELETE.single_server, delete_sql.DELETE_UNDELIVERED.single_server),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""

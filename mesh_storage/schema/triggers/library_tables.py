@@ -239,6 +239,7 @@ def _functions_of_copies() -> Iterator[str]:
     )"""
     # A row that was copied from another database keeps its `seq`. For a new row, `seq` equals `currval`, the value that
     # the current session has just allocated. The trigger treats a row with any other `seq` as a copy.
+    # JIT is off, because a disabled sort inflates the plan's cost, and compiling it delayed a first send by 0.8 s.
     yield _function(
         "mesh_delivery_seq",
         f"""
@@ -254,7 +255,7 @@ def _functions_of_copies() -> Iterator[str]:
         # A session plans the trigger's query only once, possibly while the queue is still empty. The same plan must
         # stay fast if the session then sends 100,000 messages. Disabling sorts forces the planner to use the index that
         # returns deliveries in the required order.
-        "SET enable_sort = off ",
+        "SET enable_sort = off SET jit = off ",
     )
 
 

@@ -69,7 +69,7 @@ def long_poll(  # noqa: C901 - a helper coroutine would add an object to each wa
         finally:
             poller.remove(waiter)
         if poller.has_ended:
-            break
+            break  # type: ignore[unreachable]  # It can change during the wait.
         check_open(closed=shared.in_flight.is_closing)
         if scope is not None:
             scope.is_expecting = waiter.is_woken and not waiter.is_deferred
