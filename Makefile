@@ -129,20 +129,20 @@ bench-release: install ## Measure the manual's single-server figures and update 
 	$(BIN)/python -m benchmarks --rounds 3 --json benchmarks/results.json
 	$(BIN)/python -m benchmarks.disk --stored 2000000 --json benchmarks/disk.json --page docs/scaling.md
 	$(MAKE) bench-fleet
-	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 5000
+	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 6000
 	$(FLEET) --page docs/scaling.md
 	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
 
 bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release
 	rm -f benchmarks/fleet.json
-	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --nodes 7000 5000 3000
-	$(CAPACITY) --nodes 100000 80000 60000
-	$(CAPACITY) --features tokens --nodes 50000 40000 25000
-	$(CAPACITY) --features metrics --nodes 80000 65000 40000
-	$(CAPACITY) --features sentry --nodes 80000 60000 40000
-	$(CAPACITY) --features tokens metrics sentry --nodes 40000 30000 20000
-	$(CAPACITY) --features timer --nodes 15000 12000 8000
-	$(CAPACITY) --features tenants --nodes 7000 5000 3000
+	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --nodes 10000 8000 6000
+	$(CAPACITY) --nodes 150000 120000 100000 80000 60000
+	$(CAPACITY) --features tokens --nodes 65000 50000 40000 32000
+	$(CAPACITY) --features metrics --nodes 100000 80000 65000 52000
+	$(CAPACITY) --features sentry --nodes 120000 80000 60000 40000
+	$(CAPACITY) --features tokens metrics sentry --nodes 50000 40000 30000 24000
+	$(CAPACITY) --features timer --nodes 25000 20000 15000 12000
+	$(CAPACITY) --features tenants --nodes 12000 10000 8000 6000
 	$(CAPACITY) --service baseline --nodes 35000 25000 15000
 	$(FLEET) --page docs/scaling.md
 
