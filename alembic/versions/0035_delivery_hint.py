@@ -8,6 +8,8 @@ revision = "0035"
 down_revision = "0034"
 oldest_release = "0028"
 
+DOWNGRADE_EXCEPTIONS = {"ban-drop-function": "earlier releases do not call the function"}
+
 
 def upgrade() -> None:
     """Create the functions, which locks no table."""

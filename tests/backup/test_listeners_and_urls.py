@@ -1,6 +1,6 @@
 """Backups and restores ignore the application's listeners, and accept a URL."""
 
-import shutil
+import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from sqlalchemy import Connection
 from mesh_storage import InvalidInputError, MeshStorage, backup
 from tests.support.both_apis import opener
 from tests.support.helpers import listening
+from tools.archives import extract
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +35,8 @@ def test_open_verified_backup_and_restore_work_under_a_role_listener(api, tmp_pa
 
 
 def test_restore_of_an_older_schema_fires_no_events(mesh_storage_url, fired, tmp_path):
-    shutil.unpack_archive(Path(__file__).parent.parent / "stored/0009/backup.tar.gz", tmp_path)
+    with tarfile.open(Path(__file__).parent.parent / "stored/0009/backup.tar.gz") as archive:
+        extract(archive, tmp_path)
     path = next(tmp_path.rglob("manifest.json")).parent
     backup.verify(path)
     backup.restore(mesh_storage_url, path, overwrite=True)

@@ -555,7 +555,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         self._transaction.require_transaction()
         writable = await self._transaction.fetch_all(outcomes.WRITABLE, settle_sql.claim_arrays(claims))
         claims = [row[:3] for row in writable]
-        tenant_columns: list[str] = (writable and writable[0][3]) or []
+        tenant_columns: list[str] = (writable[0][3] or []) if writable else []
         sources = await self._for_claims(outcomes.DELIVERIES_AS_JSON, claims) if tenant_columns else []
         removed = await self._discard(discard_sql.DISCARD_EXPIRED, claims)
         if not removed:
