@@ -139,7 +139,7 @@ WITHDRAW = statement(
     ),
     cancelled AS (
         DELETE FROM mesh_deliveries
-        WHERE message_id = :message_id AND {not_by_index("receiver IN (SELECT unnest(ARRAY(TABLE free)))")}
+        WHERE message_id = :message_id AND {not_by_index("receiver = ANY (SELECT unnest(ARRAY(TABLE free)))")}
         RETURNING receiver, key, seq, state
     ),
     {_CANCELLED_HEADS}
