@@ -265,7 +265,8 @@ def others(url: str) -> list[tuple[Any, ...]]:
         UNION ALL SELECT 'trigger', tgname, concat(tgenabled, pg_get_triggerdef(oid)) FROM pg_trigger
         WHERE NOT tgisinternal AND tgname NOT IN ({ours})
         UNION ALL SELECT 'function', proname, prosrc FROM pg_proc WHERE pronamespace = 'public'::regnamespace
-        AND oid NOT IN (SELECT tgfoid FROM pg_trigger WHERE tgname IN ({ours})) AND proname <> 'mesh_log_change'
+        AND oid NOT IN (SELECT tgfoid FROM pg_trigger WHERE tgname IN ({ours}))
+        AND proname NOT IN ('mesh_log_change', 'mesh_delivery_hint')
         UNION ALL SELECT 'extension', extname, extversion FROM pg_extension
         ORDER BY 1, 2
         """,
