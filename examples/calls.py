@@ -162,7 +162,7 @@ def messages(uow: UnitOfWork) -> None:
     print(uow.messages.deliveries("gw-2", state="due", limit=20).items)
     print([letter.reason for letter in uow.messages.stream_dead("gw-2")])
     print(uow.messages.dead("gw-2", limit=20).items)
-    uow.messages.withdraw("reboot-7")
+    uow.messages.withdraw("m-6")
     print(uow.messages.backlog("gw-2").oldest_due)
     uow.messages.redrive("gw-2")
     uow.messages.cancel("gw-2", ["m-7", "m-8"])
