@@ -12,6 +12,7 @@ from weakref import WeakMethod
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.kv.lease_timer import LeaseTerm
 from mesh_storage.models import StateEntry
+from mesh_storage.postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage.postgres.transaction.fence import Fence
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
@@ -156,6 +157,10 @@ class Lease:
                 self._acquire(timeout)
             except ConflictError as error:  # Another process has acquired the lease first.
                 unreadable = 0 if error.actual else unreadable + 1
+            except MeshStorageError as error:
+                if not has_met_hidden_row(error):
+                    raise
+                break
             else:
                 return None
         raise ConflictError(

@@ -20,6 +20,7 @@ from mesh_storage.messaging.consumer_options import (
     is_from_application,
 )
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import LogThrottle, TaskOutage
 from mesh_storage.sync.callbacks import call_handler, call_work, check_work
@@ -175,12 +176,14 @@ class TaskLoop:
     def _create_schedule(self, schedule: TaskSchedule) -> None:
         try:
             self._write_schedule(schedule, 0)
-        except ConflictError as error:
-            if not error.actual:
+        except MeshStorageError as error:
+            if has_met_hidden_row(error) or (isinstance(error, ConflictError) and not error.actual):
                 raise ConflictError(
                     f"the name of task {self._name!r} is taken, probably by a schedule that row-level security hides "
                     "from this role; use names that are unique across tenants"
                 ) from error
+            if not isinstance(error, ConflictError):
+                raise
 
     def _limit_lease(self) -> None:
         """Shorten a lease from before the clock was set back. Its holder may have died, or else will renew it."""

@@ -147,6 +147,12 @@ def is_rejected(error: MeshStorageError) -> bool:
     return error.sqlstate is not None and not error.sqlstate.startswith(_UNKNOWN_OUTCOME)
 
 
+def has_met_hidden_row(error: MeshStorageError) -> bool:
+    """Return whether an upsert failed on a row that a policy hides. Some servers first test its WHERE clause."""
+    cause = error.__cause__
+    return isinstance(cause, psycopg.errors.InsufficientPrivilege) and "USING" in (cause.diag.message_primary or "")
+
+
 def committed_locally(error: MeshStorageError | None) -> MeshStorageError:
     """Return the error for a commit whose wait for the synchronous standby was canceled."""
     kind = StorageTimeoutError if error is None else type(error)
