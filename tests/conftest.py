@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import signal
+import sys
 import tempfile
 import threading
+import warnings
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,12 +23,14 @@ from mesh_storage.postgres.connect import libpq_env
 from mesh_storage.testing import Databases
 from tests.citus.cluster import HAS_CLUSTER, Cluster
 from tests.support import both_apis, roles, sync_api
+from tests.support.platforms import IS_POSIX
 from tests.support.redis_server import RedisServer, redis_server
 from tests.support.reusable_database import EmptiedDatabase
 from tools.citus_cluster import local_cluster
 from tools.test_matrix import find
 
 FROZEN_S = 6.0
+LONGEST_TMPDIR = 30
 KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
 pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
@@ -45,6 +50,28 @@ def pytest_configure() -> None:
     libpq_env.NEEDED_KINDS += ("COVERAGE_",)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if sys.platform == "win32":
+        use_selector_loops()
+    else:
+        use_short_temporary_directory()
+
+
+def use_selector_loops() -> None:
+    """Make `asyncio.run` create a selector loop, because psycopg does not support the default loop of Windows."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # Python 3.14 deprecates policies.
+        asyncio.set_event_loop_policy(asyncio.WindowsSelectorEventLoopPolicy())
+
+
+def use_short_temporary_directory() -> None:
+    """Replace a temporary directory that is too long for the tests' sockets, or is reached through a symbolic link.
+
+    On macOS, it is both. Tests compare their paths with those that other processes report.
+    """
+    directory = os.path.realpath(tempfile.gettempdir())
+    if len(directory) > LONGEST_TMPDIR:
+        directory = os.path.realpath("/tmp")  # noqa: S108 - the tests create private subdirectories
+    if directory != tempfile.gettempdir():
+        os.environ["TMPDIR"] = tempfile.tempdir = directory
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -96,6 +123,8 @@ def programs(mesh_storage_databases: Databases) -> Path:
     """Return the directory of the binaries for the PostgreSQL version under test."""
     with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url) as connection:
         found = find(str(connection.info.server_version // 10_000))
+    if found is None and not IS_POSIX:
+        pytest.skip("needs Linux or macOS: the binaries of a server")
     assert found is not None
     return found
 
@@ -157,6 +186,8 @@ def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
 @contextmanager
 def frozen(pid: int) -> Generator[None]:
     """Suspend a server process during the block, to simulate a stalled disk or a paused machine."""
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: SIGSTOP")
     thaw = threading.Timer(FROZEN_S, os.kill, (pid, signal.SIGCONT))
     os.kill(pid, signal.SIGSTOP)
     thaw.start()

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import pwd
 import shutil
 import subprocess
 import sys
@@ -30,7 +29,12 @@ PARAMETERS = (
     "synchronous_commit=off",
     "full_page_writes=off",
 )
-WHERE = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/homebrew/opt/postgresql@{}/bin")
+WHERE = (
+    "/usr/lib/postgresql/{}/bin",
+    "/usr/pgsql-{}/bin",
+    "/opt/homebrew/opt/postgresql@{}/bin",
+    "/usr/local/opt/postgresql@{}/bin",
+)
 ROOT = Path(__file__).parent.parent
 DOWNLOADS = ROOT / "build" / "programs"
 """The directory in which tools/test_pairs.py installs missing versions."""
@@ -50,8 +54,10 @@ def find(version: str) -> Path | None:
 
 def account() -> tuple[int, int] | tuple[None, None]:
     """Return the uid and gid for the server, which refuses to run as root."""
-    if os.geteuid() != 0:
+    if sys.platform == "win32" or os.geteuid() != 0:
         return None, None
+    import pwd
+
     accounts = {entry.pw_name: (entry.pw_uid, entry.pw_gid) for entry in pwd.getpwall()}
     return next(accounts[name] for name in ("postgres", "nobody") if name in accounts)
 

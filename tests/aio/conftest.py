@@ -15,6 +15,7 @@ from pydantic import SecretStr
 from mesh_storage import Node, Settings
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support.both_apis import LOOPS
+from tests.support.platforms import needs_posix
 
 T = TypeVar("T")
 
@@ -41,7 +42,9 @@ def loop() -> str:
     return "asyncio"
 
 
-each_loop = pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", marks=pytest.mark.slow)])
+each_loop = pytest.mark.parametrize(
+    "loop", ["asyncio", pytest.param("uvloop", marks=[pytest.mark.slow, needs_posix("uvloop")])]
+)
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, cont
 from typing import Any, Protocol
 
 import pytest
-import uvloop
 from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
@@ -19,8 +18,17 @@ from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from tests.support import roles
 from tests.support.helpers import opened
 from tests.support.pgbouncer import pgbouncer
+from tests.support.platforms import needs_posix
 
-LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop] | None] = {"asyncio": None, "uvloop": uvloop.new_event_loop}
+
+def new_uvloop() -> asyncio.AbstractEventLoop:
+    """Create a uvloop event loop. The import is local, because uvloop does not exist for Windows."""
+    import uvloop
+
+    return uvloop.new_event_loop()
+
+
+LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop] | None] = {"asyncio": None, "uvloop": new_uvloop}
 
 
 class Open(Protocol):
@@ -163,7 +171,11 @@ def loop_in_a_thread(factory: Callable[[], asyncio.AbstractEventLoop] | None) ->
     assert complaints == []
 
 
-SIDES = ["sync", "asyncio", pytest.param("uvloop behind PgBouncer", marks=pytest.mark.slow)]
+SIDES = [
+    "sync",
+    "asyncio",
+    pytest.param("uvloop behind PgBouncer", marks=[pytest.mark.slow, needs_posix("uvloop and PgBouncer")]),
+]
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from tests.support.process_reaper import guarded
 
-PROGRAM = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+PROGRAM = shutil.which("pgbouncer", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
 PORT = 6432
 
 
@@ -26,7 +26,7 @@ PORT = 6432
 def pgbouncer(url: str, *, sessions: int, more: str = "") -> Generator[str]:
     """Yield a URL that reaches the database at `url` through a pooler with `sessions` server connections."""
     if PROGRAM is None:
-        pytest.skip("PgBouncer is not installed: apt install pgbouncer")
+        pytest.skip("PgBouncer is not installed: apt install pgbouncer, or brew install pgbouncer")
     server = conninfo_to_dict(url)
     address = {
         name: str(server[name]).replace("'", "''") for name in ("host", "port", "user", "password") if name in server

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pwd
 import random
 import shutil
 import signal
@@ -18,8 +17,12 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 import psycopg
+import pytest
 
+from tests.support.platforms import IS_POSIX
 from tests.support.process_reaper import guarded
+from tests.support.processes import children, is_running
+from tools.test_matrix import account
 
 PASSWORD = "p@ss word'\\"  # noqa: S105 - only for temporary test servers
 RAM = Path("/dev/shm")  # noqa: S108 - a private directory is created in it
@@ -36,11 +39,10 @@ class PostgresServer:
         self._options = options
         self._process: subprocess.Popen[bytes] | None = None
         self._account: dict[str, Any] = {}
-        if os.geteuid() == 0:  # PostgreSQL does not run as root.
-            known = {entry.pw_name: entry for entry in pwd.getpwall()}
-            entry = known.get("postgres") or known["nobody"]
-            os.chown(home, entry.pw_uid, entry.pw_gid)
-            self._account = {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": []}
+        user, group = account()
+        if user is not None:
+            os.chown(home, user, group)
+            self._account = {"user": user, "group": group, "extra_groups": []}
 
     @property
     def data(self) -> Path:
@@ -99,16 +101,19 @@ class PostgresServer:
             assert time.monotonic() < deadline, self.log()
             time.sleep(0.01)
 
-    def stop(self, how: signal.Signals = signal.SIGQUIT) -> None:
-        """Stop the server by signaling the postmaster (PostgreSQL manual, 18.5). SIGKILL goes to all its processes."""
+    def stop(self, how: signal.Signals | None = None) -> None:
+        """Stop the server by signaling the postmaster (PostgreSQL manual, 18.5), by default with SIGQUIT.
+
+        SIGKILL goes to all its processes.
+        """
         if how == signal.SIGKILL:
             self.freeze()  # Prevent the postmaster from forking new processes.
         pids = self.processes() if how == signal.SIGKILL else self.processes()[:1]
         for pid in pids:
-            send(pid, how)
+            send(pid, how or signal.SIGQUIT)
         assert self._process is not None, "it has been started"
         self._process.wait(60)
-        while any(map(_runs, pids)):  # The shared memory is in use until all processes have exited.
+        while any(map(is_running, pids)):  # The shared memory is in use until all processes have exited.
             time.sleep(0.01)
 
     def end(self) -> None:
@@ -130,9 +135,7 @@ class PostgresServer:
     def processes(self) -> list[int]:
         """Return the PIDs of the server, starting with the postmaster."""
         assert self._process is not None, "it has been started"
-        pid = self._process.pid
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text()
-        return [pid, *map(int, children.split())]
+        return [self._process.pid, *children(self._process.pid)]
 
     def log(self) -> str:
         """Return the end of the server log."""
@@ -156,6 +159,8 @@ class PostgresServer:
 @contextmanager
 def new_server(programs: Path, *options: str, port: int = 5432) -> Generator[PostgresServer]:
     """Yield an uninitialized server, in RAM if possible. The caller starts it, and it is killed when the block ends."""
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: a dedicated server")
     home = Path(tempfile.mkdtemp(prefix="mesh_storage-test-", dir=RAM if os.access(RAM, os.W_OK) else None))
     try:
         home.chmod(0o711)
@@ -175,14 +180,6 @@ def unused_port() -> int:
         port = random.randrange(15_000, 32_000)
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return port
-
-
-def _runs(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return False
 
 
 def send(pid: int, what: signal.Signals) -> None:

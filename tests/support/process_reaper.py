@@ -12,12 +12,11 @@ _GUARD = """
 import os, shutil, signal, sys
 
 def processes(directory):
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        try:
-            if os.readlink(f"/proc/{pid}/cwd").startswith(directory):
-                yield int(pid)
-        except OSError:
-            pass  # it has ended
+    import psutil
+
+    for process in psutil.process_iter(["cwd"]):
+        if (process.info["cwd"] or "").startswith(directory):
+            yield process.pid
 
 sys.stdin.read()  # which ends with the test, however that does
 while found := [*processes(sys.argv[1])]:
@@ -33,7 +32,7 @@ shutil.rmtree(sys.argv[1], ignore_errors=True)
 @contextmanager
 def guarded(directory: Path) -> Generator[None]:
     """If this process dies inside the block, kill all processes working in `directory`, and remove the directory."""
-    command = [sys.executable, "-I", "-S", "-c", _GUARD, str(directory)]
+    command = [sys.executable, "-I", "-c", _GUARD, str(directory.resolve())]
     with subprocess.Popen(command, stdin=subprocess.PIPE, cwd="/", start_new_session=True) as guard:
         try:
             yield

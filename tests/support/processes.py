@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 import subprocess
 import sys
 import time
@@ -12,13 +13,16 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
+import pytest
+
+from tests.support.platforms import IS_POSIX
 
 ROOT = Path(__file__).parents[2]
 
 
 def start_alembic(url: str, *arguments: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[str]:
-    """Start `alembic` in the checkout, inheriting only PATH and HOME from this process."""
-    environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
+    """Start `alembic` in the checkout, inheriting only the variables that any program needs."""
+    environment = {name: os.environ[name] for name in ("PATH", "HOME", "SYSTEMROOT") if name in os.environ}
     return subprocess.Popen(
         [sys.executable, "-m", "alembic", *arguments],
         cwd=ROOT,
@@ -41,11 +45,37 @@ def eventually(condition: Callable[[], bool], seconds: float = 60) -> bool:
 
 def sockets() -> int:
     """Count the sockets that this process has open."""
-    links: list[str] = []
-    for each in Path("/proc/self/fd").iterdir():
-        with suppress(FileNotFoundError):  # The descriptor of the listing itself, or of another thread, may be closed.
-            links.append(str(each.readlink()))
-    return sum(link.startswith("socket:") for link in links)
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: /dev/fd")
+    count = 0
+    for descriptor in Path("/dev/fd").iterdir():
+        with suppress(OSError):  # The descriptor of the listing itself, or of another thread, may be closed.
+            count += stat.S_ISSOCK(os.fstat(int(descriptor.name)).st_mode)
+    return count
+
+
+def status(pid: int) -> str | None:
+    """Return the status of a process, such as `stopped` or `zombie`, or None if the process does not exist."""
+    import psutil
+
+    try:
+        return psutil.Process(pid).status()
+    except psutil.ZombieProcess:
+        return "zombie"
+    except psutil.NoSuchProcess:
+        return None
+
+
+def is_running(pid: int) -> bool:
+    """Return whether a process exists and is not a zombie."""
+    return status(pid) not in (None, "zombie")
+
+
+def children(pid: int) -> list[int]:
+    """Return the PIDs of the children of a process."""
+    import psutil
+
+    return [child.pid for child in psutil.Process(pid).children()]
 
 
 def has_ended(url: str, backend: int) -> bool:
@@ -79,6 +109,8 @@ def python(code: str, *arguments: str, measured: bool = False) -> str:
 
 def holds_in_a_child(condition: Callable[[], object]) -> bool:
     """Return whether `condition` is true, and raises no exception, in a forked child."""
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: fork")
     child = os.fork()
     if not child:
         holds = False

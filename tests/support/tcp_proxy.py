@@ -9,7 +9,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote, urlencode
 
+import pytest
 from psycopg.conninfo import conninfo_to_dict
+
+from tests.support.platforms import IS_POSIX
 
 PORT = 6543
 
@@ -26,6 +29,7 @@ class Relay:
         self._passing = threading.Event()
         self._passing.set()
         self._listeners: list[socket.socket] = []
+        self._stopped: set[socket.socket] = set()
         self._open: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
 
@@ -39,6 +43,11 @@ class Relay:
 
     def stop(self) -> None:
         """Shut down all connections, and refuse new connections."""
+        # On macOS, `shutdown` fails on a listening socket, so only a connection ends the wait in `accept`.
+        self._stopped.add(self._listener)
+        with socket.socket(socket.AF_UNIX) as waker:
+            waker.setblocking(False)
+            waker.connect_ex(str(self._path))
         self._path.unlink(missing_ok=True)
         for each in (self._listener, *self._open):
             with suppress(OSError):
@@ -64,6 +73,10 @@ class Relay:
         with suppress(OSError):  # The listener was closed.
             while True:
                 client, _ = listener.accept()
+                if listener in self._stopped:
+                    client.close()
+                    listener.close()
+                    return
                 server = self._connect()
                 self._open += [client, server]
                 for one, other in ((client, server), (server, client)):
@@ -93,6 +106,8 @@ class Relay:
 @contextmanager
 def relayed(url: str, directory: Path) -> Generator[Relay]:
     """Yield a running proxy to the database at `url`."""
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: Unix-domain sockets")
     relay = Relay(url, directory)
     relay.start()
     try:
