@@ -14,6 +14,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.settings import Settings
 from mesh_storage.sync import blocking_calls
+from mesh_storage.util import platforms
 
 if TYPE_CHECKING:  # These are not imported at run time, so that the backup package is loaded only when needed.
     from mesh_storage.aio.storage import AsyncMeshStorage
@@ -49,6 +50,7 @@ class AsyncOpening:
             raise MeshStorageError(
                 "AsyncMeshStorage needs a running asyncio event loop; under trio, use MeshStorage in threads"
             ) from None
+        platforms.check_event_loop(loop)
         ready = Future[Server]()
         try:
             await asyncio.to_thread(blocking_calls.open_storage, self._settings, ready.set_result)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import select
 import socket
 import time
 from contextlib import suppress
@@ -15,6 +13,7 @@ from psycopg.pq.abc import PGcancelConn, PGconn
 
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S
 from mesh_storage.postgres.connect.multihost import in_thread
+from mesh_storage.util import platforms
 
 _CANCEL_TIMEOUT_MS = 5000
 
@@ -26,15 +25,15 @@ def abort_in_background(pgconn: PGconn, *, disconnect: bool) -> None:
     """
     cancel = partial(_cancel, pgconn.cancel_conn()) if capabilities.has_cancel_safe() else pgconn.get_cancel().cancel
     if disconnect:
-        in_thread(partial(_shut_down_later, socket.socket(fileno=os.dup(pgconn.socket))), "mesh_storage cancel")
+        in_thread(partial(_shut_down_later, socket.socket(fileno=socket.dup(pgconn.socket))), "mesh_storage cancel")
     in_thread(cancel, "mesh_storage cancel")
 
 
 def _cancel(request: PGcancelConn) -> None:
     request.start()
-    events = {PollingStatus.READING.value: select.POLLIN, PollingStatus.WRITING.value: select.POLLOUT}
+    events = {PollingStatus.READING.value: platforms.POLLIN, PollingStatus.WRITING.value: platforms.POLLOUT}
     while event := events.get(request.poll()):
-        poll = select.poll()
+        poll = platforms.create_poll()
         poll.register(request.socket, event)
         if not poll.poll(_CANCEL_TIMEOUT_MS):
             return

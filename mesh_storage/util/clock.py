@@ -6,15 +6,7 @@ references them, but they do not find a function that is wrapped in a `partial`.
 
 from __future__ import annotations
 
-import sys
-import time
-from collections.abc import Callable
-from functools import partial
+from mesh_storage.util import platforms
 
-now: Callable[[], float]
+now = platforms.monotonic_clock
 """Returns the current monotonic time in seconds."""
-if sys.platform == "linux":
-    # CLOCK_BOOTTIME keeps running while the machine is suspended.
-    now = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
-else:
-    now = partial(time.monotonic)

@@ -6,6 +6,8 @@ import os
 import weakref
 from typing import ClassVar, Protocol
 
+from mesh_storage.util import platforms
+
 
 class Forked(Protocol):
     """An object that must be reset in a forked child."""
@@ -53,4 +55,4 @@ def renew_pools() -> None:
         pool.after_fork()
 
 
-os.register_at_fork(after_in_child=renew_pools)
+platforms.register_at_fork(after_in_child=renew_pools)

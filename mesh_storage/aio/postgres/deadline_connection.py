@@ -8,7 +8,6 @@ behavior of `wait` that the module relies on.
 from __future__ import annotations
 
 import logging
-import select
 import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
@@ -35,7 +34,7 @@ from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_lar
 from mesh_storage.postgres.statement import Row, check_parameter_count
 from mesh_storage.postgres.tls_buffer import reading_buffered_data
 from mesh_storage.postgres.types import jsonb
-from mesh_storage.util import clock
+from mesh_storage.util import clock, platforms
 
 T = TypeVar("T")
 
@@ -84,8 +83,8 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         super().__init__(*args)
         self.cursor_factory = AsyncSessionCursor
         self._socket_waiter = AsyncSocketWaiter()
-        self._poll = select.poll()
-        self._poll.register(self.fileno(), select.POLLIN)
+        self._poll = platforms.create_poll()
+        self._poll.register(self.fileno(), platforms.POLLIN)
         self._uses_tls = self.pgconn.ssl_in_use
 
     @classmethod

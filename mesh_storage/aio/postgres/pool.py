@@ -54,6 +54,7 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.slow_log import SlowLog
 from mesh_storage.settings import Settings
 from mesh_storage.sharding.shard_map import ShardMap
+from mesh_storage.util import platforms
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
 
@@ -271,6 +272,7 @@ class AsyncPool:
             raise MeshStorageError(
                 "this storage belongs to another event loop; open one per event loop, in the loop that uses it"
             )
+        platforms.check_event_loop(running_loop())
         self._loop = running_loop()
 
     async def _wait(self, timeout: float | None, until: float | None) -> bool:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
+import socket
 from typing import Any, TypeVar
 
 import psycopg
@@ -88,13 +88,13 @@ class AsyncSocketWaiter:
             self._follow(WAIT_R)
             if not self._loop.is_closed():
                 self._loop.remove_reader(self._socket)
-            os.close(self._socket)
+            socket.close(self._socket)
             self._loop = None
         self._give_up("the connection was closed")
 
     def _register(self, fileno: int) -> asyncio.AbstractEventLoop:
         loop = asyncio.get_running_loop()
-        self._socket = os.dup(fileno)
+        self._socket = socket.dup(fileno)
         loop.add_reader(self._socket, self._resume, READY_R)
         self._loop = loop
         return loop

@@ -207,7 +207,7 @@ def _libpq_defaults(arguments: Mapping[str, Any]) -> dict[str, str]:
     Raises:
         ConfigurationError: The service is not defined, or the service file cannot be read.
     """
-    unreachable = {**arguments, "host": os.devnull, "hostaddr": "", "port": "1", "password": "-"}
+    unreachable = {**arguments, "host": "/dev/null", "hostaddr": "", "port": "1", "password": "-"}
     bundled = libpq_env.overrides_environment(arguments, besides=SESSION_PARAMETERS)
     with libpq_env.masked_env_vars() if bundled else nullcontext():
         probe = pq.PGconn.connect_start(make_conninfo("", **unreachable).encode())

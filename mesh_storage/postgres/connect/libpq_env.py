@@ -15,12 +15,27 @@ from typing import Any
 
 from psycopg import pq
 
+from mesh_storage.util import platforms
+
 _SET_BY_LIBRARY = ("PGTZ", "PGDATESTYLE")
 """Environment variables that would override the time zone and date style that the library relies on."""
 _NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
 """Environment variables that libpq applies regardless of the connection parameters (PostgreSQL manual, 34.15)."""
 # These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
-_NEEDED = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "LANGUAGE", "TZ", "TZDIR", "TMPDIR", "ICU_DATA", "LOCPATH")
+_NEEDED: tuple[str, ...] = (
+    "PATH",
+    "HOME",
+    "USER",
+    "LOGNAME",
+    "LANG",
+    "LANGUAGE",
+    "TZ",
+    "TZDIR",
+    "TMPDIR",
+    "ICU_DATA",
+    "LOCPATH",
+)
+_NEEDED += ("SYSTEMROOT", "APPDATA", "USERPROFILE", "TEMP", "TMP")  # These are their counterparts on Windows.
 NEEDED_KINDS = ("LC_", "LD_", "DYLD_", "SSL_CERT_", "OPENSSL_", "KRB5", "NSS_WRAPPER_")
 # These parameters cannot be disabled with an empty string, so they get explicit values. For an empty string, libpq
 # would either use that string as the value or read one of the user's files.
@@ -70,8 +85,9 @@ def ignored_variables(arguments: Mapping[str, Any]) -> tuple[str, ...]:
 _mask_lock = threading.RLock()
 # Take the lock before a fork. A child forked while environment variables are hidden would lose the variables, and could
 # never acquire the lock.
-os.register_at_fork(before=_mask_lock.acquire, after_in_parent=_mask_lock.release, after_in_child=_mask_lock.release)
-_environ = ctypes.c_void_p.in_dll(ctypes.CDLL(None), "environ")
+platforms.register_at_fork(
+    before=_mask_lock.acquire, after_in_parent=_mask_lock.release, after_in_child=_mask_lock.release
+)
 _filtered_environments: dict[tuple[int, ...], ctypes.Array[ctypes.c_void_p]] = {}
 """Filtered copies of the process environment, keyed by the memory addresses of their entries.
 
@@ -86,35 +102,50 @@ The copies are never freed, because other threads may still be reading them.
 
 @contextmanager
 def masked_env_vars(names: Sequence[str] = _NOT_OVERRIDABLE) -> Generator[None]:
-    """Hide environment variables that no connection parameter can override, during a single libpq call.
-
-    Other threads may read the process environment at the same time as libpq. The environment is therefore not modified
-    in place. Instead, the `environ` pointer is temporarily switched to a filtered copy (see environ(7)).
-    """
+    """Hide environment variables that no connection parameter can override, during a single libpq call."""
     present = [name for name in names if name in os.environ]
     if not present:
         yield
         return
-    with _mask_lock:
-        original = _environ.value
-        kept = _filter_environment(tuple(f"{name}=".encode() for name in present))
-        filtered = _filtered_environments[kept]
-        _environ.value = ctypes.addressof(filtered)
-        try:
-            yield
-        finally:
-            if _environ.value == ctypes.addressof(filtered) and (*filtered,) == (*kept, None):
-                _environ.value = original
-            else:  # An environment variable was set or removed while the filtered environment was in use.
-                _modified_environments.append(_filtered_environments.pop(kept, filtered))
-                for name in present:
-                    os.putenv(name, os.environ[name])
+    environ = platforms.environ_pointer()
+    with _mask_lock, _unset_in_place(present) if environ is None else _switch_to_copy(environ, present):
+        yield
 
 
-def _filter_environment(variables: tuple[bytes, ...]) -> tuple[int, ...]:
+@contextmanager
+def _unset_in_place(names: Sequence[str]) -> Generator[None]:
+    """Unset variables for C code only. This is safe if the C library locks its environment, as that of Windows does."""
+    try:
+        for name in names:
+            os.unsetenv(name)
+        yield
+    finally:
+        for name in names:
+            os.putenv(name, os.environ[name])
+
+
+@contextmanager
+def _switch_to_copy(environ: ctypes.c_void_p, names: Sequence[str]) -> Generator[None]:
+    """Point `environ` to a filtered copy (see environ(7)), because other threads may be reading the original."""
+    original = environ.value
+    kept = _filter_environment(environ, tuple(f"{name}=".encode() for name in names))
+    filtered = _filtered_environments[kept]
+    environ.value = ctypes.addressof(filtered)
+    try:
+        yield
+    finally:
+        if environ.value == ctypes.addressof(filtered) and (*filtered,) == (*kept, None):
+            environ.value = original
+        else:  # An environment variable was set or removed while the filtered environment was in use.
+            _modified_environments.append(_filtered_environments.pop(kept, filtered))
+            for name in names:
+                os.putenv(name, os.environ[name])
+
+
+def _filter_environment(environ: ctypes.c_void_p, variables: tuple[bytes, ...]) -> tuple[int, ...]:
     """Cache a copy of the environment without the given variables, and return the addresses of its entries."""
     addresses: list[int] = []
-    entries = ctypes.cast(_environ, ctypes.POINTER(ctypes.c_void_p))
+    entries = ctypes.cast(environ, ctypes.POINTER(ctypes.c_void_p))
     while (address := entries[len(addresses)]) is not None:
         addresses.append(address)
     kept = tuple(address for address in addresses if not ctypes.string_at(address).startswith(variables))

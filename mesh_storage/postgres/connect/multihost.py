@@ -12,7 +12,6 @@ import ipaddress
 import math
 import os
 import random
-import select
 import socket
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -27,7 +26,7 @@ from psycopg.conninfo import make_conninfo
 from psycopg.pq.abc import PGconn
 
 from mesh_storage.postgres.connect import libpq_env
-from mesh_storage.util import clock
+from mesh_storage.util import clock, platforms
 
 T = TypeVar("T")
 
@@ -112,7 +111,7 @@ class _Attempt:
     def __init__(self, place: Mapping[str, Any], hidden: tuple[str, ...]) -> None:
         self.key = _key(place)
         self._heard = clock.now()
-        self.waits_for = select.POLLOUT
+        self.waits_for = platforms.POLLOUT
         self._hidden = hidden
         with libpq_env.masked_env_vars(hidden):
             self.pgconn: PGconn = pq.PGconn.connect_start(_conninfo(place))
@@ -124,7 +123,7 @@ class _Attempt:
             status = self.pgconn.connect_poll()
         self._heard = clock.now()
         self.failed = status == pq.PollingStatus.FAILED
-        self.waits_for = select.POLLIN if status == pq.PollingStatus.READING else select.POLLOUT
+        self.waits_for = platforms.POLLIN if status == pq.PollingStatus.READING else platforms.POLLOUT
         return status == pq.PollingStatus.OK
 
     @property
@@ -204,7 +203,7 @@ class _Race:
         if not self._asked:
             return []
         seconds = min(_CHECK_INTERVAL_S, max(0.0, self._turn - clock.now())) if self._waiting else _CHECK_INTERVAL_S
-        poll = select.poll()  # Create a new poll object, because libpq may have switched sockets.
+        poll = platforms.create_poll()  # Create a new poll object, because libpq may have switched sockets.
         asked = {probe.pgconn.socket: probe for probe in self._asked}
         for number, probe in asked.items():
             poll.register(number, probe.waits_for)

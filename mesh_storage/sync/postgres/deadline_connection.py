@@ -10,7 +10,6 @@ behavior of `wait` that the module relies on.
 from __future__ import annotations
 
 import logging
-import select
 import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
@@ -37,7 +36,7 @@ from mesh_storage.postgres.tls_buffer import reading_buffered_data
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.sync.concurrency import result_within
 from mesh_storage.sync.postgres.socket_wait import MAY_BLOCK_MS, SocketWaiter
-from mesh_storage.util import clock
+from mesh_storage.util import clock, platforms
 
 T = TypeVar("T")
 
@@ -86,8 +85,8 @@ class DeadlineConnection(psycopg.Connection[Row]):
         super().__init__(*args)
         self.cursor_factory = SessionCursor
         self._socket_waiter = SocketWaiter()
-        self._poll = select.poll()
-        self._poll.register(self.fileno(), select.POLLIN)
+        self._poll = platforms.create_poll()
+        self._poll.register(self.fileno(), platforms.POLLIN)
         self._uses_tls = self.pgconn.ssl_in_use
 
     @classmethod

@@ -56,6 +56,7 @@ from mesh_storage.sync.postgres.semaphore import FairSemaphore
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.postgres.transaction_setup import Pooler
 from mesh_storage.sync.postgres.worker_monitor import WorkerMonitor
+from mesh_storage.util import platforms
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
 
@@ -273,6 +274,7 @@ class Pool:
             raise MeshStorageError(
                 "this storage belongs to another event loop; open one per event loop, in the loop that uses it"
             )
+        platforms.check_event_loop(running_loop())
         self._loop = running_loop()
 
     def _wait(self, timeout: float | None, until: float | None) -> bool:
