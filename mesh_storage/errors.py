@@ -1,6 +1,7 @@
 """The exceptions of mesh_storage, and the translation of database errors into them.
 
-Errors are classified by SQLSTATE and constraint name (PostgreSQL manual, appendix A), never by message text.
+Errors are classified by SQLSTATE and constraint name (PostgreSQL manual, appendix A). Only a refused connection is
+classified by its message, because libpq does not report its SQLSTATE.
 """
 
 from __future__ import annotations
@@ -264,6 +265,14 @@ _OF_KEYS = ("23503", "23505")
 _OF_ROWS = ("23502", "23514")
 # These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
+TOO_MANY_CONNECTIONS = "53300"
+# These are the English messages of PostgreSQL, PgBouncer, Supavisor and RDS Proxy.
+_CONNECTION_LIMIT = re.compile(
+    "too many (clients already|connections)|remaining connection slots are reserved|no more connections allowed"
+    "|max client connections reached|max clients reached",
+    re.IGNORECASE,
+)
+_OPTIONS_REJECTED = re.compile("unsupported startup parameter(:| in) options|support command-line options")
 NOT_SUPPORTED = "0A000"
 # SQLSTATE 0A000 (feature_not_supported) has many causes. When `RevalidateCachedQuery` raises 0A000, the result type of
 # a prepared statement has changed.
@@ -350,7 +359,7 @@ def _translate_psycopg(error: psycopg.Error) -> MeshStorageError:
     (_, constraint) = _get_table_and_constraint(error)
     if sqlstate is None:
         if isinstance(error, psycopg.OperationalError):
-            return UnavailableError(_unavailable(error))
+            return _connection_error(error)
         if isinstance(error, psycopg.DataError):
             return InvalidInputError("a value cannot be sent to the database")
         return MeshStorageError(f"{type(error).__name__} from psycopg; see the cause")
@@ -462,10 +471,28 @@ def _get_table_and_constraint(error: psycopg.Error) -> tuple[str | None, str | N
     return shard[1], constraint and constraint.removesuffix(shard[2])
 
 
-def _unavailable(error: psycopg.OperationalError) -> str:
+def is_connection_limit(message: str) -> bool:
+    """Return whether a libpq message says that a server or pooler allows no more connections."""
+    return _CONNECTION_LIMIT.search(message) is not None
+
+
+def _connection_error(error: psycopg.OperationalError) -> MeshStorageError:
     if isinstance(error, psycopg.errors.ConnectionTimeout):
-        return (
+        return UnavailableError(
             "could not connect to the database within connect_timeout; check that the server is running and the "
             "address is right"
         )
-    return f"No connection to the database: {str(error).strip()}"
+    message = str(error).strip()
+    if _OPTIONS_REJECTED.search(message):
+        return ConfigurationError(
+            "the URL leads to a connection pooler that rejects session options: set transaction_pooling to true, and "
+            "remove any options from the URL. For migrations, grants, backup and restore, point the URL directly at "
+            f"the server instead. The pooler reports: {message}"
+        )
+    if is_connection_limit(message):
+        return UnavailableError(
+            "the server allows no more connections: lower the pool_size of its clients, or raise its limit. It "
+            f"reports: {message}",
+            sqlstate=TOO_MANY_CONNECTIONS,
+        )
+    return UnavailableError(f"No connection to the database: {message}")

@@ -63,8 +63,11 @@ def account() -> tuple[int, int] | tuple[None, None]:
 
 
 @contextmanager
-def server(programs: Path) -> Generator[str]:
-    """Run a temporary server from the binaries in `programs` during the block, and yield its URL."""
+def server(programs: Path, *, port: int | None = None) -> Generator[str]:
+    """Run a temporary server from the binaries in `programs` during the block, and yield its URL.
+
+    With `port`, the URL uses TCP on 127.0.0.1 instead of a private Unix-domain socket.
+    """
     user, group = account()
     # Drop root's supplementary groups. A parent directory may deny access to one of those groups while allowing access
     # to other users.
@@ -86,9 +89,11 @@ def server(programs: Path) -> Generator[str]:
             stdout=subprocess.DEVNULL,
         )
         parameters = [option for parameter in PARAMETERS for option in ("-c", parameter)]
+        if port is not None:
+            parameters += ["-c", "listen_addresses=127.0.0.1"]
         with (home / "log").open("wb") as log:
             process = subprocess.Popen(
-                [programs / "postgres", "-D", data, "-k", home, "-p", "5432", *parameters],
+                [programs / "postgres", "-D", data, "-k", home, "-p", str(port or 5432), *parameters],
                 user=user,
                 group=group,
                 extra_groups=extra_groups,
@@ -102,7 +107,7 @@ def server(programs: Path) -> Generator[str]:
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise SystemExit(f"the server did not start: {(home / 'log').read_text()}")
                 time.sleep(0.05)
-            yield f"postgresql://postgres@/postgres?host={home}&port=5432"
+            yield f"postgresql://postgres@/postgres?host={'127.0.0.1' if port else home}&port={port or 5432}"
         finally:
             process.terminate()
             try:

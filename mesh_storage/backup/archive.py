@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
 
 import psycopg
 
@@ -94,14 +93,14 @@ def load(connection: Driver, program: Path, dump: Path, selection: Selection, re
     with client_tools.file_with(entries) as chosen:
         options = [f"--use-list={chosen}", "--no-owner", "--no-privileges", "--no-tablespaces", "--file=-"]
         with client_tools.output([program, *options, dump], path=dump) as output:
-            script.run(output)
+            script.run(client_tools.read_lines(output))
     return Loaded(script.columns, script.add_foreign_keys, script.row_security, script.add_comments)
 
 
 def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
     """Yield the archive's list entries, except the triggers and rules on library tables."""
     with client_tools.output([program, "--list", dump], path=dump) as listing:
-        lines = listing.read().decode().splitlines(keepends=True)
+        lines = [line.decode() for line in client_tools.read_lines(listing)]
     app_owned = tuple(f"{namespace} {table} " for namespace, table in selection.app_owned)
     created = [f" {table.rpartition('.')[2]} " for table in selection.to_create or ()]
     skipped: list[str] = []
@@ -158,7 +157,7 @@ class _Script:
         query = "SELECT 'lz4' = ANY(enumvals) FROM pg_settings WHERE name = 'default_toast_compression'"
         self._lz4 = value(connection, query)
 
-    def run(self, script: IO[bytes]) -> None:
+    def run(self, script: Iterator[bytes]) -> None:
         for line in script:
             if header := _HEADER.match(line):
                 self._execute()
@@ -250,7 +249,7 @@ class _Script:
             return created[1] in self._to_create
         return any(re.search(rb'(?<![\w."])' + re.escape(name) + rb'(?![\w"])', entry) for name in self._to_create)
 
-    def _copy(self, statement: bytes, script: IO[bytes]) -> None:
+    def _copy(self, statement: bytes, script: Iterator[bytes]) -> None:
         """Load a table's rows with COPY, or discard them if the table is not selected."""
         header = _COPY.match(statement)
         if header is None:
@@ -284,7 +283,7 @@ class _Script:
         self._report(Progress("load", self._loaded, self._rows))
 
 
-def _blocks_of_rows(script: IO[bytes]) -> Iterator[tuple[list[bytes], int]]:
+def _blocks_of_rows(script: Iterator[bytes]) -> Iterator[tuple[list[bytes], int]]:
     """Yield blocks of rows with their size in bytes, up to the end-of-data marker.
 
     No row can equal the marker, because COPY escapes backslashes.

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 from mesh_storage.errors import InvalidInputError, UnavailableError
 from mesh_storage.postgres.connect.target import Server
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened
 
 JOBS = 4
@@ -38,10 +39,11 @@ Report: TypeAlias = Callable[[Progress], None]
 
 
 def open_url(url: object, *, create: bool) -> closing[Server]:
-    """Return a context manager for the server at a URL that was passed as `server`."""
-    if not isinstance(url, str):
+    """Return a context manager for the server whose URL or settings were passed as `server`."""
+    if not isinstance(url, str | Settings):
         raise InvalidInputError(
-            f"server must be a database URL as a str, such as storage.url, not {type(url).__name__}", field="server"
+            f"server must be a database URL as a str, such as storage.url, or Settings, not {type(url).__name__}",
+            field="server",
         )
     return opened(url, create=create)
 

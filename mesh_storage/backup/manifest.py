@@ -190,7 +190,7 @@ def _own_checksum(manifest: Manifest) -> str:
 
 
 def _files(backup: Path) -> Iterator[str]:
-    return (str(path.relative_to(backup)) for path in backup.rglob("*") if not path.is_dir())
+    return (path.relative_to(backup).as_posix() for path in backup.rglob("*") if not path.is_dir())
 
 
 def _checksum(backup: Path, name: str) -> str:

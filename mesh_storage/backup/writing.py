@@ -28,12 +28,15 @@ from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
 from mesh_storage.backup.restoring import DUMP
 from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError
+from mesh_storage.postgres.connect import passwords
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution
 from mesh_storage.schema.sql_helpers import Driver, execute, quoted, value
 from mesh_storage.schema.table_lookup import Location
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import require_session
 from mesh_storage.tables import validation
+from mesh_storage.util import platforms
 from mesh_storage.util.redaction import as_secret
 
 logger = logging.getLogger("mesh_storage")
@@ -49,7 +52,7 @@ _SET = re.compile(r"^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)", re.MULTILINE)
 
 
 def backup(
-    server: Server | str,
+    server: Server | Settings | str,
     path: str | os.PathLike[str],
     *,
     tables: Iterable[str] = (),
@@ -68,7 +71,7 @@ def backup(
     that path and the reason.
 
     Args:
-        server: The URL of the database, or its open server.
+        server: The URL or `Settings` of the database, or its open server.
         path: The backup directory to create. It must not exist.
         tables: The names of application tables to include in the same snapshot. The types, functions and sequences that
             they need are also included, as is the application's `alembic_version` table. Write `SCHEMA.TABLE` for a
@@ -111,7 +114,7 @@ def backup(
         require_session(server)
         with catalog.connected(server) as connection:
             distribution.check_on_one_server(connection)
-            manifest = _dump(connection, unfinished, named, jobs, report)
+            manifest = _dump(server, connection, unfinished, named, jobs=jobs, report=report)
         with path_errors(target):
             manifest = manifest.write(unfinished, lambda done, total: report(Progress("sum", done, total)))
         if verify:
@@ -137,11 +140,14 @@ def _verify_finished(unfinished: Path, target: Path, jobs: int, report: Report) 
         raise verifying.reworded(error, f"{error}; the backup is complete, and kept at {str(kept)!r}") from error
 
 
-def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, report: Report) -> Manifest:
+def _dump(
+    server: Server, connection: Driver, directory: Path, named: Sequence[str], *, jobs: int, report: Report
+) -> Manifest:
     major = client_tools.server_major(connection)
     version = client_tools.server_version(connection)
     suitable = client_tools.suitable(major, server=version, tls=bool(connection.pgconn.ssl_in_use))
-    environment, public = client_tools.same_server(connection)
+    _, public = client_tools.same_server(connection)
+    provider = server.connect.get(passwords.PROVIDER)
     location, service = _find_tables(connection, named)
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
@@ -159,8 +165,9 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
 
         def script(tools: ClientTools, *options: str) -> bytes:
             command: list[str | Path] = [tools.directory / "pg_dump", *common, *options]
+            environment = client_tools.environment_for(tools, connection, provider)
             with client_tools.output(command, path=directory, environment=environment) as output:
-                return output.read()
+                return b"".join(client_tools.read_lines(output))
 
         selecting = _build_selection_options(connection, location, service)
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
@@ -176,7 +183,7 @@ def _dump(connection: Driver, directory: Path, named: Sequence[str], jobs: int, 
         total = sum(manifest.rows.values())
         client_tools.run(
             [tools.directory / "pg_dump", *common, *selecting, *output],
-            environment=environment,
+            environment=client_tools.environment_for(tools, connection, provider),
             path=directory,
             tick=lambda: report(Progress("dump", copied(), total)),
         )
@@ -201,7 +208,11 @@ def _build_selection_options(connection: Driver, location: Location, service: Ap
     # rows, and reading those sequences would need an extra privilege. The values of the application's sequences are
     # stored in the manifest.
     stateless = [*catalog.sequences(connection, [*location.tables.values()]), *sequences]
-    return [f"--table={name}" for name in tables + sequences] + [f"--exclude-table-data={name}" for name in stateless]
+    options = [f"--table={name}" for name in tables + sequences] + [
+        f"--exclude-table-data={name}" for name in stateless
+    ]
+    # pg_dump reads names in the connection's encoding. Without `--strict-names`, it would skip any that it misreads.
+    return ["--strict-names", *(platforms.text_for_program(option.encode()) for option in options)]
 
 
 def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], bytes], server: str) -> ClientTools:
@@ -225,8 +236,8 @@ def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], by
     listed = ", ".join(sorted({mark for marks in refused.values() for mark in marks}))
     raise ConfigurationError(
         f"a backup by pg_dump {' or '.join(refused)} would not restore on other servers, because this server sets the "
-        f"nonstandard column options {listed}; install postgresql-client-{client_tools.major(server)} in the server's "
-        f"version {server}"
+        f"nonstandard column options {listed}; install "
+        f"{platforms.CLIENT_TOOLS_PACKAGE.format(client_tools.major(server))} in the server's version {server}"
     )
 
 
@@ -253,11 +264,7 @@ def _rename(unfinished: Path, target: Path) -> None:
             raise _already_exists(target) from error
         raise
     try:
-        directory = os.open(target.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        platforms.sync_directory(target.parent)
     except OSError as error:
         # Only warn, because the backup is complete even if the directory cannot be synced.
         logger.warning(

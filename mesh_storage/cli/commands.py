@@ -21,7 +21,6 @@ from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli.arguments import parser as command_line
 from mesh_storage.cli.output import Answer, Exit, show
 from mesh_storage.cli.progress import progress_bar
-from mesh_storage.embedded import server as embedded
 from mesh_storage.errors import (
     ConfigurationError,
     MeshStorageError,
@@ -30,9 +29,11 @@ from mesh_storage.errors import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.health import Health, ReplicaHealth
+from mesh_storage.health import ReplicaHealth
+from mesh_storage.postgres.connect.client_timeouts import response_timeout
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema import distribution, downgrading, repairing, roles
+from mesh_storage.schema import distribution, downgrading, repairing, roles, table_lookup
+from mesh_storage.schema.sql_helpers import translated
 from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened
 from mesh_storage.sync.postgres import engine
@@ -66,12 +67,11 @@ def _storage(server: Server) -> MeshStorage:
     return MeshStorage(Settings(), replace(server, embedded=None))
 
 
-def _reachable_health(server: Server) -> Health:
-    with _storage(server) as storage:
-        health = storage.health()
-    if health.error is not None:
-        raise health.error
-    return health
+def _locate_tables(server: Server) -> table_lookup.Location:
+    """Read the schema's revision. Unlike a health check, this waits for a server that is waking up."""
+    with translated(), engine.connect(server.connect) as connection:
+        connection.response_timeout = response_timeout(Settings(), server)
+        return table_lookup.locate(connection)
 
 
 def _health(_options: argparse.Namespace, server: Server) -> Answer:
@@ -131,18 +131,18 @@ def _replica(health: ReplicaHealth) -> dict[str, object]:
 
 
 def _schema(_options: argparse.Namespace, server: Server) -> Answer:
-    health = _reachable_health(server)
+    location = _locate_tables(server)
     known = schema.revisions()
-    current = health.revision
-    head = health.head
+    current = location.revision
+    head = schema.head()
     pending = known[known.index(current) + 1 :] if current in known else known if current is None else ()
     fields = {"current": current, "head": head, "pending": list(pending)}
     text = f"current {current or 'none'}, head {head}, pending {', '.join(pending) or 'none'}"
-    return Exit.OK if schema.fits(current, health.oldest_release) else Exit.SCHEMA_MISMATCH, fields, text
+    return Exit.OK if schema.fits(current, location.oldest_release) else Exit.SCHEMA_MISMATCH, fields, text
 
 
 def _upgrade(_options: argparse.Namespace, server: Server) -> Answer:
-    before = _reachable_health(server).revision
+    before = _locate_tables(server).revision
     schema.upgrade_server(server)
     newer = before if before not in schema.revisions() else None
     return _revision_result(before, newer or schema.head())
@@ -261,7 +261,7 @@ def _verify_log(options: argparse.Namespace, server: Server) -> Answer:
 def _psql(options: argparse.Namespace, server: Server) -> NoReturn:
     with engine.connect(server.connect) as connection:
         environment, public = client_tools.same_server(connection)
-    program = shutil.which("psql") or embedded.programs() / "psql"
+    program = shutil.which("psql") or client_tools.find_psql()
     # Ignore Ctrl-C in this process, because psql also receives the signal and handles it.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
     # Pass the user's other environment variables to psql, such as the pager, the editor and variables for scripts.

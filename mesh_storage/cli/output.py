@@ -33,14 +33,17 @@ Answer: TypeAlias = tuple[Exit, dict[str, Any], str | None]
 
 def show(text: str, *, error: bool = False) -> None:
     """Print a string, escaping characters that are unprintable or that the terminal's encoding cannot represent."""
+    from mesh_storage.util.platforms import is_broken_pipe
     from mesh_storage.util.redaction import printable
 
     stream = sys.stderr if error else sys.stdout
     encoding = stream.encoding or "utf-8"
     try:
         print(printable(text).encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
-    # The reader closed the pipe, as `| head` does. Discard further output instead of failing the command.
-    except BrokenPipeError:
+    except OSError as problem:
+        if not is_broken_pipe(problem):
+            raise
+        # The reader closed the pipe, as `| head` does. Discard further output instead of failing the command.
         discard_output(stream)
 
 

@@ -7,11 +7,13 @@ from typing import Annotated, Any, Literal, get_args
 from unicodedata import category
 
 from pydantic import Field, SecretStr, ValidationError, ValidationInfo, ValidatorFunctionWrapHandler, field_validator
+from pydantic.json_schema import SkipJsonSchema
 from pydantic_core import PydanticCustomError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.settings import env_vars
+from mesh_storage.settings.password_provider import PasswordProvider, check_provider
 from mesh_storage.settings.seconds import Seconds, default_seconds
 
 SslMode = Literal["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]
@@ -92,6 +94,9 @@ class Settings(_Checked):
     """The role to log in as."""
     password: SecretStr | None = None
     """The role's password. It never appears in logs, error messages or `repr()` output."""
+    password_provider: SkipJsonSchema[PasswordProvider | None] = Field(default=None, repr=False)
+    """A function that returns the password for each new connection, and overrides any other password. It runs in its
+    own thread, and receives whichever of the arguments `host`, `port` and `user` it requires."""
     database: str | None = None
     """The database to connect to."""
     sslmode: SslMode | None = None
@@ -148,6 +153,11 @@ class Settings(_Checked):
         if _UNEXPANDED.search(text):
             raise PydanticCustomError("left", "it has an unexpanded $(NAME) reference; define that variable first")
         return text
+
+    @field_validator("password_provider", mode="before")
+    @classmethod
+    def _check_provider(cls, value: object) -> object:
+        return check_provider(value)
 
     @field_validator("auto_batch", mode="wrap")
     @classmethod

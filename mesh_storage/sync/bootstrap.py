@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 
-from mesh_storage.errors import ConfigurationError
+from mesh_storage.errors import ConfigurationError, UnavailableError
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.conninfo import (
     connect_arguments,
@@ -21,6 +21,7 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import split_scheme
 from mesh_storage.settings import Settings, env_vars, settings_of
 from mesh_storage.sync.postgres import engine
+from mesh_storage.util import platforms
 
 if TYPE_CHECKING:  # This module is imported on demand at run time.
     from mesh_storage.embedded.server import EmbeddedServer
@@ -48,9 +49,9 @@ def open_server(settings: Settings, *, create: bool = True, space: int = 0) -> S
     raise config_error
 
 
-def opened(url: str | None, *, create: bool = True) -> closing[Server]:
-    """Return a context manager for the server at `url`, or for the server in the settings if `url` is None."""
-    return closing(open_server(settings_of(url), create=create))
+def opened(url: str | Settings | None, *, create: bool = True) -> closing[Server]:
+    """Return a context manager for the server of a URL or of settings. If `url` is None, the environment is read."""
+    return closing(open_server(url if isinstance(url, Settings) else settings_of(url), create=create))
 
 
 def require_session(server: Server) -> None:
@@ -72,7 +73,7 @@ def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
     """
     if not server.connect.get("options") or connection.execute(session_settings.OPTIONS_ARRIVED).fetchone() == (True,):
         return
-    with suppress(psycopg.OperationalError), engine.connect(server.connect) as other:
+    with suppress(psycopg.OperationalError, UnavailableError), engine.connect(server.connect) as other:
         # In session mode, the pooler may have no server connection left for this second client.
         other.response_timeout = _PROBE_TIMEOUT_S
         backends = [client.execute("SELECT pg_backend_pid()").fetchone() for client in (connection, other, connection)]
@@ -113,6 +114,7 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
     scheme, rest = ("embedded", "") if settings.url is None else split_scheme(settings.url.get_secret_value())
     if scheme not in ("memory", "embedded"):
         return None
+    platforms.check_bundled_server()
     from mesh_storage.embedded.server import EmbeddedServer, default_home
 
     if scheme == "memory":

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextvars import Context, copy_context
 from functools import partial
+from threading import TIMEOUT_MAX
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakMethod
 
@@ -70,7 +71,7 @@ def start_detached(work: Callable[[], None], clean_up: Callable[[], None]) -> No
 
 def wait_at_most(started: Future[Any], seconds: float) -> None:
     """Wait up to `seconds` for background work, which keeps running afterward."""
-    wait([started], seconds)
+    wait([started], _limited(seconds))
 
 
 def shielded_result(started: Future[T]) -> T:
@@ -91,7 +92,7 @@ def join_all(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
 
 def result_within(future: Future[T], seconds: float | None) -> T:
     """Wait for the result of another thread's future, and raise `TimeoutError` after `seconds`."""
-    return future.result(seconds)
+    return future.result(_limited(seconds))
 
 
 def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
@@ -101,7 +102,12 @@ def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
 
 def wait_for_event(event: threading.Event, timeout: float | None) -> bool:
     """Wait up to `timeout` seconds for an event, and return whether the event is set."""
-    return event.wait(timeout)
+    return event.wait(_limited(timeout))
+
+
+def _limited(seconds: float | None) -> float | None:
+    """Shorten a timeout to the platform's limit, which is 49 days on Windows."""
+    return None if seconds is None else min(seconds, TIMEOUT_MAX)
 
 
 def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
@@ -133,7 +139,7 @@ class Wakeup:
 
     def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
-        return self._lock.acquire(timeout=-1 if timeout is None else timeout)
+        return self._lock.acquire(timeout=-1 if timeout is None else min(timeout, TIMEOUT_MAX))
 
 
 class Alarms:
@@ -152,7 +158,7 @@ class Signal:
 
     def wait(self, _alarms: Alarms, until: float | None) -> None:
         """Wait for the signal, or until a `clock.now()` time."""
-        self._pending.acquire(timeout=-1 if until is None else max(0.0, until - clock.now()))
+        self._pending.acquire(timeout=-1 if until is None else min(max(0.0, until - clock.now()), TIMEOUT_MAX))
 
     def give(self) -> None:
         """End the wait."""
@@ -186,7 +192,7 @@ class PeriodicTask:
     @staticmethod
     def _repeat(method: WeakMethod[Callable[[], float | None]], pause: float, stopped: threading.Event) -> None:
         delay: float | None = pause
-        while delay is not None and not stopped.wait(delay):
+        while delay is not None and not stopped.wait(_limited(delay)):
             call = method()
             delay = None if call is None else call()
             del call  # Drop the bound method, so that the thread does not keep the method's object alive.

@@ -14,6 +14,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX
 from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.models.inspection import table_of
+from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
@@ -178,10 +179,11 @@ class Statistics:
     """
 
     def __init__(self, connect: Mapping[str, Any]) -> None:
-        options = connect.get("options")  # `options` is not set when the storage connects through a connection pooler.
+        options = connect.get("options", "")
+        has_session = bool(session_settings.in_options(options))  # A transaction pooler gets no session parameters.
         # Disable `idle_session_timeout`, because the connection is idle between collections and could exceed the
         # server's limit.
-        self._connect = {**connect, "options": f"{options} -c idle_session_timeout=0"} if options else connect
+        self._connect = {**connect, "options": f"{options} -c idle_session_timeout=0"} if has_session else connect
         self._lock = threading.Lock()
         self._connection: DeadlineConnection | None = None
         self._process = os.getpid()

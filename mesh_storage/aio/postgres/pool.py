@@ -36,12 +36,13 @@ from mesh_storage.aio.concurrency import (
 )
 from mesh_storage.aio.postgres.commit_poller import AsyncCommitPoller
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
+from mesh_storage.aio.postgres.connection_limit import AsyncConnectionLimit
 from mesh_storage.aio.postgres.engine import create_engine
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.postgres.transaction_setup import Pooler
 from mesh_storage.aio.postgres.worker_monitor import AsyncWorkerMonitor
-from mesh_storage.errors import MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.errors import TOO_MANY_CONNECTIONS, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
@@ -103,6 +104,7 @@ class AsyncPool:
         sqlalchemy.event.listen(self._engine, "soft_invalidate", _retire)
         self._lost_at = -math.inf
         self._silent: AsyncPool | None = None
+        self._main: AsyncPool | None = None
         self._start_empty()
         renew_after_fork(self)
         if opening is None:
@@ -122,6 +124,7 @@ class AsyncPool:
         if self._silent is None:
             silent = AsyncPool(self._settings, self.server, None, self.sessions, self._opening)
             silent.listeners.ignore_all()
+            silent._main = self
             self._silent = silent
         return self._silent
 
@@ -145,7 +148,7 @@ class AsyncPool:
             self._use(server)
         return self.server
 
-    async def acquire(self, options: TransactionOptions, until: float | None = None) -> AsyncTransaction:  # noqa: C901, PLR0912 - function calls would slow down this hot path
+    async def acquire(self, options: TransactionOptions, until: float | None = None) -> AsyncTransaction:  # noqa: C901, PLR0912, PLR0915 - function calls would slow down this hot path
         """Acquire a connection and return its transaction.
 
         If `until` is given, stop waiting at that time. End the transaction with `release` or a `with` block.
@@ -165,9 +168,11 @@ class AsyncPool:
         has_slot = self._semaphore.try_acquire()
         connection = None
         connecting = None
+        waiting_since = 0.0
         try:
             if not has_slot and not options.overflow:
-                has_slot = await self._wait(options.timeout, until)
+                waiting_since = now()
+                has_slot = await self._wait(waiting_since, options.timeout, until)
             if self.closed:
                 check_open(closed=True)
             connection = await self._idle_connection() if has_slot else None
@@ -177,8 +182,21 @@ class AsyncPool:
                     # Connect in the background, where the attempt cannot be interrupted. An interrupted attempt would
                     # leak a half-open connection. A signal handler could also deadlock on the lock that SQLAlchemy
                     # holds during an engine's first connection.
+                    waiting_since = waiting_since or now()
                     connecting = start(self._semaphore, self._connect, until or deadline)
-                    connection = await shielded_result(connecting)
+                    try:
+                        connection = await shielded_result(connecting)
+                    except UnavailableError as error:
+                        if error.sqlstate != TOO_MANY_CONNECTIONS:
+                            raise
+                        self._note_refusal(error, slots=has_slot)
+                        has_slot = False
+                    if connection is None:
+                        connecting = None
+                        has_slot = await self._wait(waiting_since, options.timeout, until, is_first=True)
+                        check_open(closed=self.closed)
+                        connection = await self._idle_connection()
+                        continue
                 transaction = AsyncTransaction(self, connection, options, deadline)
                 listeners = self.listeners.current()
                 if not (listeners.on_checkout or listeners.on_transaction or connection.events.needs_checkout):
@@ -227,6 +245,7 @@ class AsyncPool:
     async def close(self) -> None:
         """Close the idle connections. Connections in use are closed when they are released."""
         self.closed = True
+        self._limit.close()
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         await self._discard_idle()
         await self.workers.close()
@@ -258,6 +277,7 @@ class AsyncPool:
         self._semaphore = AsyncFairSemaphore(self.size)
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
+        self._limit = AsyncConnectionLimit(self._semaphore, self._discard_idle)
         self.commit_poller = AsyncCommitPoller()
         self.workers = self._create_monitor()
         self._loop: object = None
@@ -275,15 +295,22 @@ class AsyncPool:
         platforms.check_event_loop(running_loop())
         self._loop = running_loop()
 
-    async def _wait(self, timeout: float | None, until: float | None) -> bool:
+    def _note_refusal(self, refusal: MeshStorageError, slots: int) -> None:
+        self._limit.note_refusal(refusal, slots + self._semaphore.acquire_free(keep=len(self._idle)))
+        if self._main is not None:
+            self._main._limit.note_refusal(refusal, 0)  # noqa: SLF001
+
+    async def _wait(self, since: float, timeout: float | None, until: float | None, *, is_first: bool = False) -> bool:
         """Wait for a free pool slot and return True, or raise if the pool's or the caller's timeout expires."""
-        limit = min(self.timeout, timeout or math.inf, math.inf if until is None else max(0.0, until - now()))
+        end = min(since + min(self.timeout, timeout or math.inf), until or math.inf)
         with self._waiting:
-            if await self._semaphore.acquire(limit):
+            # A refused caller may always get a slot at once, so it must check the time itself.
+            may_wait = not is_first or now() < end
+            if may_wait and await self._semaphore.acquire(max(0.0, end - now()), is_first=is_first):
                 return True
         if self.observer is not None:
             self.observer.timed_out()
-        raise exhausted(self.size, self.timeout, timeout)
+        raise exhausted(self.size, self.timeout, timeout, self._limit.refusal if self.in_use < self.size else None)
 
     async def _idle_connection(self) -> AsyncServerConnection | None:
         """Return the most recently used idle connection that is still usable, if any."""

@@ -30,12 +30,19 @@ class AsyncFairSemaphore:
             return False
         return True
 
-    async def acquire(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
+    def acquire_free(self, *, keep: int) -> int:
+        """Acquire all but `keep` of the free slots, and return how many were acquired."""
+        return sum(self.try_acquire() for _ in range(len(self._free) - keep))
+
+    async def acquire(self, timeout: float, *, is_first: bool = False) -> bool:
+        """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired.
+
+        `is_first` is for a caller that had its turn, but could not use it.
+        """
         turn = AsyncWakeup()
         queued = False
         try:
-            self._waiting.append(turn)
+            (self._waiting.appendleft if is_first else self._waiting.append)(turn)
             queued = True
             self._hand_over()  # A slot may have been released since `try_acquire` failed.
             if await turn.wait(timeout):

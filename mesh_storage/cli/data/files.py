@@ -17,6 +17,7 @@ from mesh_storage.cli.output import Answer, Exit, discard_output
 from mesh_storage.cli.progress import progress_bar
 from mesh_storage.topology.columns import SINGULAR, quoted
 from mesh_storage.topology.records import KINDS
+from mesh_storage.util import platforms
 
 
 @contextmanager
@@ -121,6 +122,6 @@ def export_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
         sys.stdout.buffer.flush()
     except OSError as error:
         discard_output(sys.stdout)
-        if not isinstance(error, BrokenPipeError):
+        if not platforms.is_broken_pipe(error):
             raise MeshStorageError(f"cannot write the export to stdout: {error.strerror}") from None
     return Exit.OK, fields, None

@@ -47,12 +47,19 @@ def check_open(*, closed: bool) -> None:
         raise ClosedError("this storage is closed; open another one")
 
 
-def exhausted(size: int, pool_timeout: float, timeout: float | None) -> UnavailableError | StorageTimeoutError:
+def exhausted(
+    size: int, pool_timeout: float, timeout: float | None, refusal: MeshStorageError | None = None
+) -> UnavailableError | StorageTimeoutError:
     """Return the error to raise when no pooled connection became available in time.
 
-    The time limit is `pool_timeout` or the unit of work's timeout, whichever is shorter.
+    The time limit is `pool_timeout` or the unit of work's timeout, whichever is shorter. `refusal` is the reason why
+    the pool could not grow.
     """
-    if timeout is not None and timeout < pool_timeout:
+    is_timeout = timeout is not None and timeout < pool_timeout
+    if refusal is not None:
+        kind = StorageTimeoutError if is_timeout else UnavailableError
+        return kind(f"timed out waiting for a pooled connection: {refusal}", sqlstate=refusal.sqlstate, retryable=True)
+    if is_timeout:
         return StorageTimeoutError(
             f"timed out waiting for a pooled connection: all {size} were in use for {timeout:g} s, the timeout of the "
             "unit of work",

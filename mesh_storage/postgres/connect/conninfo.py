@@ -13,7 +13,7 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres.connect import libpq_env, session_settings
+from mesh_storage.postgres.connect import libpq_env, passwords, session_settings
 from mesh_storage.postgres.connect.url import SECRETS, SESSION_PARAMETERS, WHOLE_NUMBER, check, parse_url
 from mesh_storage.settings import Settings
 from mesh_storage.util.redaction import Secret
@@ -47,7 +47,7 @@ def connect_arguments(settings: Settings) -> dict[str, Any]:
         ConfigurationError: The URL cannot be parsed, or a setting is invalid. The message does not include the URL.
     """
     arguments = login(settings)
-    return arguments | session_arguments(settings, arguments, _libpq_defaults(arguments))
+    return _complete(settings, arguments)
 
 
 def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
@@ -88,9 +88,14 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
             | {name: value for name, value in url.items() if name not in _PER_HOST}
             | address
         )
-        arguments |= session_arguments(settings, arguments, _libpq_defaults(arguments))
+        arguments = _complete(settings, arguments)
         replicas.append(arguments | {"options": session_settings.for_standby(arguments["options"])})
     return replicas, url.get("load_balance_hosts") == "disable"
+
+
+def _complete(settings: Settings, arguments: dict[str, Any]) -> dict[str, Any]:
+    provider = {} if settings.password_provider is None else {passwords.PROVIDER: settings.password_provider}
+    return arguments | session_arguments(settings, arguments, _libpq_defaults(arguments)) | provider
 
 
 def session_arguments(
@@ -115,20 +120,22 @@ def session_arguments(
     arguments["connect_timeout"] = int(timeout)
     if not settings.transaction_pooling:
         return arguments | {"options": _options(settings, url.get("options"), inherited_values.get("options", ""))}
-    if url.get("options"):
+    options = url.get("options", inherited_values.get("options", ""))
+    for_proxy = session_settings.for_proxy(options)
+    if url.get("options") and options.split() != for_proxy:
         raise ConfigurationError(
             "invalid setting 'url': its options are set per session, which transaction_pooling rules out; "
             "set them for the role or database (ALTER ROLE ... SET), or connect directly"
         )
-    if inherited_values.get("options"):
+    if options.split() != for_proxy:
         logger.warning(
             "PGOPTIONS and the options in a service file are ignored: they are set per session, which is not "
             "possible with transaction_pooling",
             extra={"event": "options"},
         )
-    # Disable connection options and prepared statements. Both belong to a server session, and a pooler may run each
-    # transaction in a different session. The empty `options` value also overrides PGOPTIONS.
-    return arguments | {"options": "", "prepare_threshold": None}
+    # Disable session parameters and prepared statements. Both belong to a server session, and a pooler may run each
+    # transaction in a different session. Even an empty `options` value overrides PGOPTIONS.
+    return arguments | {"options": " ".join(for_proxy), "prepare_threshold": None}
 
 
 def local_parameters(settings: Settings) -> str:

@@ -14,10 +14,12 @@ import os
 import random
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeVar
 
 import psycopg
@@ -25,7 +27,8 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 from psycopg.pq.abc import PGconn
 
-from mesh_storage.postgres.connect import libpq_env
+from mesh_storage.errors import UnavailableError, is_connection_limit
+from mesh_storage.postgres.connect import libpq_env, passwords
 from mesh_storage.util import clock, platforms
 
 T = TypeVar("T")
@@ -44,29 +47,39 @@ _CHECK_INTERVAL_S = 0.1
 _FOREVER_S = 86_400.0
 """The timeout in seconds that is used when the caller sets no limit."""
 _PER_HOST = ("host", "hostaddr", "port")
-_HOST_PARAMETERS = (*_PER_HOST, "load_balance_hosts", "target_session_attrs")
-"""Connection parameters that determine which hosts are tried."""
-_PSYCOPG_ARGUMENTS = ("context", "prepare_threshold")
-"""Arguments that psycopg does not pass on to libpq."""
+_HOST_PARAMETERS = (*_PER_HOST, "load_balance_hosts", "target_session_attrs", "user")
+"""Connection parameters that determine which hosts are tried, and with which password."""
+_NOT_FOR_LIBPQ = ("context", "prepare_threshold", passwords.PROVIDER)
 
 _silent: dict[tuple[str, ...], float] = {}
 """The time (a `clock.now()` value) at which each address was last found unresponsive."""
 
 
-def connecting(parameters: Mapping[str, Any], seconds: float | None) -> Future[PGconn]:
+def connecting(parameters: Mapping[str, Any], seconds: float | None, *, waits_at_limit: bool) -> Future[PGconn]:
     """Start connecting in a background thread, and return a future for the connection.
 
     Each address gets an equal share of `seconds` before the next address is tried in parallel. The attempt does not
     time out by itself, so the caller must call `abandon` when the time is up. A connection that is established after
-    the future was canceled is closed.
+    the future was canceled is closed. With `waits_at_limit`, the attempt is repeated while the server has too many
+    connections.
     """
     future = Future[PGconn]()
+    end = clock.now() + (_FOREVER_S if seconds is None else seconds)
+
+    def race() -> PGconn:
+        while True:
+            try:
+                return _Race(parameters, end).winner(lambda: not future.cancelled())
+            except psycopg.OperationalError as error:
+                # Give up before the caller does, so that it reports the refusal instead of a timeout.
+                has_time = seconds is not None and not future.cancelled() and clock.now() + 4 * _MIN_WAIT_S < end
+                if not (waits_at_limit and has_time and is_connection_limit(str(error))):
+                    raise
+            time.sleep(_MIN_WAIT_S)
 
     def connect() -> None:
         try:
-            pgconn = _Race(parameters, _FOREVER_S if seconds is None else seconds).winner(
-                lambda: not future.cancelled()
-            )
+            pgconn = race()
         except BaseException as error:  # noqa: BLE001 - re-raised by the future
             with suppress(InvalidStateError):
                 future.set_exception(error)
@@ -135,19 +148,21 @@ class _Attempt:
 class _Race:
     """Starts staggered connection attempts to a list of addresses, and keeps the first that succeeds."""
 
-    def __init__(self, parameters: Mapping[str, Any], seconds: float) -> None:
+    def __init__(self, parameters: Mapping[str, Any], end: float) -> None:
         self._hidden = libpq_env.ignored_variables(parameters)
         self._waiting = _in_order(_targets(parameters, self._hidden))
         self._asked: list[_Attempt] = []
         self._failures: list[str] = []
         self._turn = clock.now()
-        self._end = self._turn + seconds
+        self._end = end
+        self._passwords: dict[tuple[object, ...], str] = {}
 
     def winner(self, is_wanted: Callable[[], bool]) -> PGconn:
         """Return the first connection that is established.
 
         Raises:
             psycopg.OperationalError: The connection failed for every address, or the caller stopped waiting.
+            UnavailableError: The password provider failed.
         """
         try:
             while self._waiting or self._asked:
@@ -179,9 +194,24 @@ class _Race:
             self._look_up(place, until - now)
             return
         self._turn = until
-        self._asked.append(_Attempt(place, self._hidden))
+        self._asked.append(_Attempt(self._with_password(place), self._hidden))
         if self._asked[-1].failed:
             self._drop(self._asked[-1])
+
+    def _with_password(self, place: dict[str, Any]) -> dict[str, Any]:
+        """Add the provider's password, which is fetched again only for a host that needs other arguments."""
+        if (provider := place.get(passwords.PROVIDER)) is None:
+            return place
+        arguments = passwords.arguments_for(provider, place)
+        if (key := (*arguments.values(),)) not in self._passwords:
+            fetching = in_thread(partial(passwords.fetch, provider, arguments), "mesh_storage password")
+            try:  # Give up before the caller does, which would blame the server.
+                self._passwords[key] = fetching.result(max(0.0, self._end - clock.now() - _CHECK_INTERVAL_S))
+            except TimeoutError:
+                raise UnavailableError(
+                    "password_provider did not return in time; let it cache the password, or raise connect_timeout"
+                ) from None
+        return {**place, "password": self._passwords[key]}
 
     def _look_up(self, place: dict[str, Any], seconds: float) -> None:
         try:
@@ -264,7 +294,7 @@ def _complete_parameters(parameters: Mapping[str, Any], hidden: tuple[str, ...])
 
 def _conninfo(parameters: Mapping[str, Any]) -> bytes:
     return make_conninfo(
-        "", **{name: value for name, value in parameters.items() if name not in _PSYCOPG_ARGUMENTS}
+        "", **{name: value for name, value in parameters.items() if name not in _NOT_FOR_LIBPQ}
     ).encode()
 
 

@@ -86,6 +86,11 @@ def in_options(options: str) -> dict[str, str]:
     }
 
 
+def for_proxy(options: str) -> list[str]:
+    """Return the words of an `options` string that tell a proxy which server to use, such as Neon's `endpoint=ID`."""
+    return [word for word in _OPTION.sub("", options).split() if re.fullmatch(r"\w+=\S+", word)]
+
+
 def with_warnings(options: str) -> str:
     """Return the `options` string, adjusted if necessary so that `client_min_messages` does not hide warnings."""
     hide = in_options(options).get("client_min_messages", "").casefold() == "error"

@@ -28,6 +28,7 @@ from mesh_storage.schema.migrations import (
 )
 from mesh_storage.schema.privileges import app_tables, auto_grant
 from mesh_storage.schema.sql_helpers import is_permission_denied, rows
+from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.bootstrap import require_session
 from mesh_storage.util.redaction import as_secret
 
@@ -53,6 +54,7 @@ def run_migrations(
     metadata: sqlalchemy.MetaData | Sequence[sqlalchemy.MetaData],
     *,
     url: str | sqlalchemy.URL | SecretStr | None = None,
+    settings: Settings | None = None,
     include_object: IncludeObject | None = None,
     **options: Any,
 ) -> None:
@@ -80,6 +82,8 @@ def run_migrations(
             ignored.
         url: The application's database URL. It may name any PostgreSQL driver, as in `postgresql+asyncpg://`, but the
             migrations always connect with psycopg.
+        settings: The settings to use instead of reading the environment, for example with a `password_provider`. If
+            they name a database, it ranks between `url` and `sqlalchemy.url`.
         include_object: An Alembic hook that returns whether autogenerate should compare an object. Use it to exclude
             other applications' tables in the same database.
         options: Other arguments of Alembic's `context.configure`, such as `render_item` or `compare_server_default`.
@@ -109,7 +113,7 @@ def run_migrations(
         elif (caller_bind := config.attributes.get("connection")) is not None:
             environment.run_for_caller(caller_bind)
         else:
-            environment.run_on_server(url)
+            environment.run_on_server(url, settings and settings_of(None, settings))
 
 
 @contextmanager
@@ -184,9 +188,9 @@ class _Environment:
                     with _translated_timeouts():
                         runner.retry_while_locked(lambda: self._run_with_lock_timeout(connection))
 
-    def run_on_server(self, url: object) -> None:
+    def run_on_server(self, url: object, settings: Settings | None) -> None:
         """Run the migrations on new connections, to the database that `database_choice` selects."""
-        with database_choice.opened(self._context.config, url) as server:
+        with database_choice.opened(self._context.config, url, settings) as server:
             require_session(server)
             if server.embedded is not None:
                 with self._nested_command():
@@ -290,6 +294,10 @@ def _check_options(options: Mapping[str, Any]) -> None:
     for name in _FIXED_OPTIONS:
         if name in options and not (name == "transaction_per_migration" and options[name]):
             raise InvalidInputError(f"run_migrations sets {name} itself; remove that argument", field=name)
+    if "password_provider" in options:  # Alembic would ignore it.
+        raise InvalidInputError(
+            "password_provider is a setting; pass settings=Settings(password_provider=...)", field="password_provider"
+        )
     if options.get("version_table") in table_names.TABLES:
         raise InvalidInputError(
             f"version_table {options['version_table']} is a table of mesh_storage; choose another name",

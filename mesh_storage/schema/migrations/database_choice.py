@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import as_url
-from mesh_storage.settings import settings_of
+from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.util.redaction import as_secret, printable
 
@@ -30,14 +30,17 @@ _NOT_FOR_LIBPQ = ("context", "prepared_statement_cache_size", "statement_cache_s
 
 
 @contextmanager
-def opened(config: Any, url: object = None) -> Generator[Server]:
-    """Open the server of the first URL that is set: the attribute "url", `url`, `sqlalchemy.url` or the setting."""
+def opened(config: Any, url: object = None, settings: Settings | None = None) -> Generator[Server]:
+    """Open the first server named by the attribute "url", `url`, `settings`, `sqlalchemy.url` or a variable."""
     url = as_secret(config.attributes.get("url")) or url
-    if url is None:
+    if url is None and not (settings and (settings.url or settings.host)):
         url = _written_url(config) or None
     if isinstance(url, str) and url.startswith(_PLACEHOLDER):
         url = None
-    settings = settings_of(_to_libpq_url(url))
+    if settings is None:
+        settings = settings_of(_to_libpq_url(url))
+    elif url is not None:
+        settings = settings.model_copy(update={"url": settings_of(_to_libpq_url(url)).url})
     with closing(open_server(settings)) as server:
         if server.embedded is None:
             _announce(config, server.address)

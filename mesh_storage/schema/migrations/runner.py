@@ -31,14 +31,16 @@ POLL_INTERVAL_S = 0.2
 OLD_TRANSACTION_S = 5
 # The key of the advisory lock that serializes migrations of a database: "mesh_sto" as an integer.
 ADVISORY_LOCK = int.from_bytes(b"mesh_sto")
-# TCP keepalives let the server detect an unreachable client machine within 30 s, even on an idle connection.
-# `client_connection_check_interval` detects a dead client process within 1 s, even during a statement. The statement
-# and idle timeouts are disabled.
+# TCP keepalives let the server detect an unreachable client machine within 30 s, even on an idle connection. The
+# statement and idle timeouts are disabled.
 _OPTIONS = (
     f"-c lock_timeout={lock_timeouts.LOCK_TIMEOUT_MS} -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 "
-    "-c idle_session_timeout=0 -c client_connection_check_interval=1s "
-    "-c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3"
+    "-c idle_session_timeout=0 -c tcp_keepalives_idle=10 -c tcp_keepalives_interval=5 -c tcp_keepalives_count=3"
 )
+# This detects a dead client process within 1 s, even during a statement. A server on Windows rejects the parameter.
+_CHECK_CLIENT = """
+    DO $$ BEGIN SET client_connection_check_interval = '1s'; EXCEPTION WHEN invalid_parameter_value THEN NULL; END $$
+"""
 # Create heap tables regardless of the server's default access method, because the library updates its rows. The
 # database URL can override this option.
 _HEAP_OPTION = "-c default_table_access_method=heap"
@@ -63,7 +65,7 @@ def create_engine(connect: dict[str, Any]) -> sqlalchemy.Engine:
 
     @sqlalchemy.event.listens_for(migration_engine, "connect")
     def lift(connection: Any, _record: Any) -> None:
-        connection.execute(session_settings.OF_MIGRATIONS)
+        _set_up(connection)
         connection.commit()
 
     return migration_engine
@@ -72,8 +74,14 @@ def create_engine(connect: dict[str, Any]) -> sqlalchemy.Engine:
 def connect(arguments: Mapping[str, Any]) -> Driver:
     """Open an autocommit connection with the timeouts used for migrations."""
     connection = engine.connect(_with_options(arguments))
-    connection.execute(session_settings.OF_MIGRATIONS)
+    _set_up(connection)
     return connection
+
+
+def _set_up(connection: Driver) -> None:
+    # Repeat the connection options, because a pooler in session mode may have dropped them.
+    repeated = [f"SET {name} = {setting}" for name, setting in session_settings.in_options(_OPTIONS).items()]
+    execute(connection, "; ".join([*repeated, _CHECK_CLIENT, session_settings.OF_MIGRATIONS]))
 
 
 def _with_options(arguments: Mapping[str, Any]) -> dict[str, Any]:

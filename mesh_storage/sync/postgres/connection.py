@@ -64,6 +64,8 @@ _RESET = b"""
 class ServerConnection(DeadlineConnection):
     """A server connection that is reused by successive units of work."""
 
+    waits_at_limit = False  # The pool waits for one of its own connections instead.
+
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.opened_at = now()

@@ -77,6 +77,8 @@ class DeadlineConnection(psycopg.Connection[Row]):
     """The number of statements executed through cursors that wrote at least one row."""
     recorded_settings: list[tuple[Any, Params | None]] | None = None
     """While this is a list, cursors append the statements that may have changed a setting."""
+    waits_at_limit = True
+    """Whether `open` keeps trying while the server has too many connections."""
     _cleaning_up = False
     """True while cleanup is in progress. If the deadline expires during cleanup, the connection is closed instead of
     the statement being cancelled."""
@@ -95,10 +97,11 @@ class DeadlineConnection(psycopg.Connection[Row]):
 
         Raises:
             psycopg.OperationalError: No server accepted the connection or responded in time.
+            UnavailableError: The password provider failed.
         """
         seconds = time_to_connect(parameters)
         end = None if seconds is None else clock.now() + seconds
-        future = multihost.connecting(parameters, seconds)
+        future = multihost.connecting(parameters, seconds, waits_at_limit=cls.waits_at_limit)
         try:
             connection = cls(result_within(future, seconds), tuple_row)
         except BaseException as error:

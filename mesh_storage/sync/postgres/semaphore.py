@@ -32,12 +32,19 @@ class FairSemaphore:
             return False
         return True
 
-    def acquire(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired."""
+    def acquire_free(self, *, keep: int) -> int:
+        """Acquire all but `keep` of the free slots, and return how many were acquired."""
+        return sum(self.try_acquire() for _ in range(len(self._free) - keep))
+
+    def acquire(self, timeout: float, *, is_first: bool = False) -> bool:
+        """Wait up to `timeout` seconds for a slot, and return whether a slot was acquired.
+
+        `is_first` is for a caller that had its turn, but could not use it.
+        """
         turn = Wakeup()
         queued = False
         try:
-            self._waiting.append(turn)
+            (self._waiting.appendleft if is_first else self._waiting.append)(turn)
             queued = True
             self._hand_over()  # A slot may have been released since `try_acquire` failed.
             if turn.wait(timeout):
