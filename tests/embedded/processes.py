@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
+
 from mesh_storage import MeshStorage
 
 HOLD = """
@@ -44,20 +46,15 @@ def postmaster(home: Path) -> int | None:
 
 def supervisor(home: Path) -> int:
     """Return the PID of the supervisor process that started the server."""
-    return int(Path(f"/proc/{postmaster(home)}/stat").read_text().rsplit(")", 1)[1].split()[1])
+    return psutil.Process(postmaster(home)).ppid()
 
 
 def processes_that_name(directory: Path) -> list[int]:
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdecimal() and int(entry.name) != os.getpid():
-            try:
-                command = (entry / "cmdline").read_bytes()
-            except OSError:
-                continue
-            if os.fsencode(directory) in command:
-                found.append(int(entry.name))
-    return found
+    return [
+        process.pid
+        for process in psutil.process_iter(["cmdline"])
+        if process.pid != os.getpid() and str(directory) in " ".join(process.info["cmdline"] or ())
+    ]
 
 
 def put_and_get(storage: MeshStorage) -> None:
