@@ -20,10 +20,9 @@ from typing import IO
 from mesh_storage.backup.arguments import DISK_FULL, disk_full
 from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError, MeshStorageError, UnavailableError, is_connection_limit
-from mesh_storage.postgres.connect import passwords
 from mesh_storage.postgres.connect.libpq_env import for_programs
+from mesh_storage.postgres.connect.passwords import PasswordSource
 from mesh_storage.schema.sql_helpers import Driver
-from mesh_storage.settings.password_provider import PasswordProvider
 from mesh_storage.util import platforms
 from mesh_storage.util.redaction import Secret
 
@@ -164,13 +163,13 @@ def same_server(connection: Driver) -> tuple[dict[str, str], str]:
     return for_programs() | {"LC_ALL": "C"} | environment, " ".join(public)
 
 
-def environment_for(tools: ClientTools, connection: Driver, provider: PasswordProvider | None) -> dict[str, str]:
+def environment_for(tools: ClientTools, connection: Driver, source: PasswordSource | None) -> dict[str, str]:
     """Return the environment for one run of a tool, with a new password if the connection's may have expired."""
     environment, _ = same_server(connection)
-    if provider is not None:
+    if source is not None:
         info = connection.info
-        arguments = passwords.arguments_for(provider, {"host": info.host, "port": info.port, "user": info.user})
-        environment["PGPASSWORD"] = Secret(platforms.text_for_program(passwords.fetch(provider, arguments).encode()))
+        password = source.fetch({"host": info.host, "port": info.port, "user": info.user})
+        environment["PGPASSWORD"] = Secret(platforms.text_for_program(password.encode()))
     if environment.get("PGSSLROOTCERT") == "system" and tools.major < _SYSTEM_ROOTS_SINCE:
         if (certificates := ssl.get_default_verify_paths().cafile) is None:
             raise ConfigurationError(

@@ -147,7 +147,7 @@ def _dump(
     version = client_tools.server_version(connection)
     suitable = client_tools.suitable(major, server=version, tls=bool(connection.pgconn.ssl_in_use))
     _, public = client_tools.same_server(connection)
-    provider = server.connect.get(passwords.PROVIDER)
+    source = server.connect.get(passwords.SOURCE)
     location, service = _find_tables(connection, named)
     with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
@@ -165,7 +165,7 @@ def _dump(
 
         def script(tools: ClientTools, *options: str) -> bytes:
             command: list[str | Path] = [tools.directory / "pg_dump", *common, *options]
-            environment = client_tools.environment_for(tools, connection, provider)
+            environment = client_tools.environment_for(tools, connection, source)
             with client_tools.output(command, path=directory, environment=environment) as output:
                 return b"".join(client_tools.read_lines(output))
 
@@ -183,7 +183,7 @@ def _dump(
         total = sum(manifest.rows.values())
         client_tools.run(
             [tools.directory / "pg_dump", *common, *selecting, *output],
-            environment=client_tools.environment_for(tools, connection, provider),
+            environment=client_tools.environment_for(tools, connection, source),
             path=directory,
             tick=lambda: report(Progress("dump", copied(), total)),
         )

@@ -94,8 +94,10 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
 
 
 def _complete(settings: Settings, arguments: dict[str, Any]) -> dict[str, Any]:
-    provider = {} if settings.password_provider is None else {passwords.PROVIDER: settings.password_provider}
-    return arguments | session_arguments(settings, arguments, _libpq_defaults(arguments)) | provider
+    complete = arguments | session_arguments(settings, arguments, _libpq_defaults(arguments))
+    if settings.password_provider is not None:
+        complete[passwords.SOURCE] = passwords.PasswordSource(settings.password_provider)
+    return complete
 
 
 def session_arguments(

@@ -49,7 +49,7 @@ _FOREVER_S = 86_400.0
 _PER_HOST = ("host", "hostaddr", "port")
 _HOST_PARAMETERS = (*_PER_HOST, "load_balance_hosts", "target_session_attrs", "user")
 """Connection parameters that determine which hosts are tried, and with which password."""
-_NOT_FOR_LIBPQ = ("context", "prepare_threshold", passwords.PROVIDER)
+_NOT_FOR_LIBPQ = ("context", "prepare_threshold", passwords.SOURCE)
 
 _silent: dict[tuple[str, ...], float] = {}
 """The time (a `clock.now()` value) at which each address was last found unresponsive."""
@@ -200,11 +200,11 @@ class _Race:
 
     def _with_password(self, place: dict[str, Any]) -> dict[str, Any]:
         """Add the provider's password, which is fetched again only for a host that needs other arguments."""
-        if (provider := place.get(passwords.PROVIDER)) is None:
+        source: passwords.PasswordSource | None = place.get(passwords.SOURCE)
+        if source is None:
             return place
-        arguments = passwords.arguments_for(provider, place)
-        if (key := (*arguments.values(),)) not in self._passwords:
-            fetching = in_thread(partial(passwords.fetch, provider, arguments), "mesh_storage password")
+        if (key := tuple(source.arguments_for(place).values())) not in self._passwords:
+            fetching = in_thread(partial(source.fetch, place), "mesh_storage password")
             try:  # Give up before the caller does, which would blame the server.
                 self._passwords[key] = fetching.result(max(0.0, self._end - clock.now() - _CHECK_INTERVAL_S))
             except TimeoutError:
