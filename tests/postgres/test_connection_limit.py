@@ -103,7 +103,7 @@ def test_long_poll_and_lease_work_with_a_single_connection(opens, url, admin):
     with opens(url) as storage, ExitStack() as stack, ThreadPoolExecutor() as threads:
         occupy(stack, admin, url, LIMIT - 1)
         polls = [threads.submit(storage.messages.claim, f"gw-{number}", wait=30) for number in range(4)]
-        with storage.lease("leader", b"a"):
+        with storage.lease("leader", b"a", ttl=30):
             for number in range(4):
                 storage.messages.send(Message(id=f"m{number}", from_node="api", to_node=f"gw-{number}", content=b""))
         assert [len(poll.result()) for poll in polls] == [1] * 4

@@ -89,6 +89,22 @@ def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatc
 
 
 @pytest.mark.extended
+def test_timeout_aborts_large_send_in_the_blocking_mode_that_windows_needs(storage, monkeypatch):
+    for api in ("sync", "aio"):
+        monkeypatch.setattr(f"mesh_storage.{api}.postgres.connection.LIBPQ_SPLITS_WRITES", True)
+    monkeypatch.setattr(large_sends, "_flush_without_gil", None)  # The other way of sending must not be needed.
+    value = bytes(32 * MIB)
+    storage.run(lambda uow: uow.state.put("large", value))
+    with (
+        pytest.raises(StorageTimeoutError, match="did not respond"),
+        storage.begin(timeout=2) as uow,
+        frozen(uow.session.scalar(BACKEND_PID)),
+    ):
+        uow.state.put("large", value + b"more")
+    assert storage.state.get("large").value == value
+
+
+@pytest.mark.extended
 def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_url):
     command = [sys.executable, "-m", "tests.postgres.oversized_input", mesh_storage_url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
@@ -178,7 +179,7 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             result = await self.wait_for_response(steps, interval, timeout)
             if result is not Send.LARGE:
                 return result
-            await self._finish_large_send()
+            await self._wait_for_send(sending_in_thread(self.pgconn))
             resume = True
 
     async def wait_for_response(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
@@ -276,13 +277,13 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
 
-    async def _finish_large_send(self) -> None:
-        """Send the rest of a large statement.
+    async def _wait_for_send(self, sending: AbstractContextManager[Future[None]]) -> None:
+        """Wait for the thread that sends a large statement.
 
         A partial send cannot be cancelled, so a timeout closes the connection.
         """
         try:
-            with sending_in_thread(self.pgconn) as sent:
+            with sending as sent:
                 await result_within(sent, self._limit(clock.now(), None))
         except TimeoutError as error:
             raise await self._give_up() from error

@@ -29,6 +29,7 @@ from sqlalchemy import Connection, Engine
 from mesh_storage.postgres import sql_log
 from mesh_storage.postgres.events.listeners import ListenerTracker
 from mesh_storage.postgres.events.pool_entry import PoolEntry
+from mesh_storage.postgres.large_sends import are_large, sending_in_blocking_mode
 from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement
@@ -38,6 +39,7 @@ from mesh_storage.sync.concurrency import call_back, call_sqlalchemy
 from mesh_storage.sync.postgres.deadline_connection import ABORTED, ACTIVE, IDLE, DeadlineConnection
 from mesh_storage.sync.postgres.listener_events import ListenerEvents
 from mesh_storage.util.clock import now
+from mesh_storage.util.platforms import LIBPQ_SPLITS_WRITES
 
 logger = logging.getLogger("mesh_storage")
 
@@ -195,7 +197,7 @@ class ServerConnection(DeadlineConnection):
         if self.is_shared:
             with self.lock:
                 result = self._run_in_pipeline(prepared, values, before)
-        elif before or name is None:
+        elif before or name is None or (LIBPQ_SPLITS_WRITES and are_large(values)):
             result = self._run_in_pipeline(prepared, values, before)
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
@@ -366,7 +368,11 @@ class ServerConnection(DeadlineConnection):
                 pgconn.send_query_params(sql, None)
             if name is None:
                 name = self._prepare(prepared, types)
-            pgconn.send_query_prepared(name, values, formats, prepared.format)
+            if LIBPQ_SPLITS_WRITES and are_large(values):
+                send = partial(pgconn.send_query_prepared, name, values, formats, prepared.format)
+                self._wait_for_send(sending_in_blocking_mode(pgconn, send))
+            else:
+                pgconn.send_query_prepared(name, values, formats, prepared.format)
             pgconn.pipeline_sync()
             wait = self.wait if pgconn.flush() else self.wait_for_response
             result, is_last = wait(pipeline_result(pgconn))

@@ -12,7 +12,8 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
@@ -180,7 +181,7 @@ class DeadlineConnection(psycopg.Connection[Row]):
             result = self.wait_for_response(steps, interval, timeout)
             if result is not Send.LARGE:
                 return result
-            self._finish_large_send()
+            self._wait_for_send(sending_in_thread(self.pgconn))
             resume = True
 
     def wait_for_response(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
@@ -278,13 +279,13 @@ class DeadlineConnection(psycopg.Connection[Row]):
         if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
 
-    def _finish_large_send(self) -> None:
-        """Send the rest of a large statement.
+    def _wait_for_send(self, sending: AbstractContextManager[Future[None]]) -> None:
+        """Wait for the thread that sends a large statement.
 
         A partial send cannot be cancelled, so a timeout closes the connection.
         """
         try:
-            with sending_in_thread(self.pgconn) as sent:
+            with sending as sent:
                 result_within(sent, self._limit(clock.now(), None))
         except TimeoutError as error:
             raise self._give_up() from error
