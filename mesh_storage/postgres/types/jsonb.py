@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import psycopg
 from psycopg.pq import Format
-from pydantic_core import from_json, to_json
+from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models.base import JSON
@@ -245,7 +245,10 @@ def _encode_without_exponents(value: JSON) -> str:
 
 
 def _encode(value: JSON) -> str:
-    return to_json(value).decode()
+    try:
+        return to_json(value).decode()
+    except PydanticSerializationError:  # On Windows, pydantic-core supports only 99 levels of nesting.
+        return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _may_be_changed(text: str) -> bool:
