@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from logging.config import fileConfig
 from typing import Any
 
@@ -19,9 +20,9 @@ from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility, database_choice, legacy_preflight, runner
 from mesh_storage.schema.migrations.app_env import OFFLINE
-from mesh_storage.schema.migrations.caller_connection import connection_of
-from mesh_storage.schema.privileges import auto_grant
-from mesh_storage.schema.sql_helpers import is_permission_denied
+from mesh_storage.schema.migrations.caller_connection import atomic, connection_of
+from mesh_storage.schema.privileges import api_roles, auto_grant
+from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied
 from mesh_storage.sync.bootstrap import require_session
 
 config = context.config
@@ -69,9 +70,10 @@ def compare_server_default(
 
 
 def keep_releases(*, ctx: MigrationContext, heads: set[str], **_: Any) -> None:
-    """Record the oldest compatible release in the database, in the same transaction as the revision."""
+    """Record the oldest compatible release, and close new objects, in the revision's transaction."""
     for statement in compatibility.write_oldest_release(max(heads, default=None)):
         ctx.execute(statement)
+    ctx.execute(api_roles.close_new_objects_sql())
 
 
 OPTIONS: dict[str, Any] = {
@@ -112,6 +114,7 @@ def begin(revision: str | None) -> None:
     """Write the database's revision to Alembic's version table, which an older release may not have updated."""
     for statement in compatibility.write_revision(revision):
         context.execute(statement)
+    context.execute(api_roles.close_new_objects_sql())
 
 
 def commit(connection: sqlalchemy.Connection) -> None:
@@ -233,7 +236,8 @@ def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
 
     The caller must ensure that no other process is migrating the database.
     """
-    with connection_of(bind) as connection:
+    # In autocommit mode, a new table would be visible before it is closed to API roles.
+    with connection_of(bind) as connection, atomic(connection) if is_autocommit(connection) else nullcontext():
         in_transaction = connection.in_transaction()
         options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, lambda **_: grant_new())}
         context.configure(in_callers_transaction=in_transaction, **options)

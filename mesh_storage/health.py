@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 
 from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.schema.privileges import api_roles
 from mesh_storage.schema.repairing import BROKEN
 
 TIMEOUT_S = 1.5
@@ -39,6 +40,7 @@ FACTS = Statement(
     f"""
     SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
         EXISTS (SELECT FROM pg_extension WHERE extname = 'citus'),
+        {api_roles.MAY_EXIST},
         -- PostgreSQL reserves the last 3,000,000 transaction IDs for recovery from wraparound.
         (SELECT greatest(0, 2147483647 - 3000000 - greatest(max(age(datfrozenxid)), max(mxid_age(datminmxid))))
             FROM pg_database),
@@ -48,9 +50,11 @@ FACTS = Statement(
 )
 """Query for the server's status.
 
-The query returns whether the server is read-only and whether Citus is installed. It also returns the values for the
-`Health` fields `transactions_left`, `broken` and `changed_collations`.
+The query returns whether the server is read-only, whether Citus is installed and whether API roles may exist. It also
+returns the values for the `Health` fields `transactions_left`, `broken` and `changed_collations`.
 """
+EXPOSED = Statement(api_roles.EXPOSED)
+"""Query for the `Health` fields `exposed_tables` and `exposed_to`."""
 ROOM = Statement("SELECT pg_export_snapshot()")
 """A query that writes a small temporary file, and therefore fails if the server's disk is full."""
 # `set_config` is called inside the argument of `run_command_on_workers`, so the connection timeout is set before Citus
@@ -134,13 +138,21 @@ class Health:
     changed_collations: tuple[str, ...] = ()
     """The collations whose version has changed since indexes were built with them, such as `DATABASE mesh`. The
     affected indexes may miss existing rows and allow duplicates."""
+    exposed_tables: tuple[str, ...] = ()
+    """The library's tables and sequences that a provider's HTTP data API can use, such as `public.nodes`."""
+    exposed_to: tuple[str, ...] = ()
+    """The API roles that have privileges on `exposed_tables`, such as `anon`, and `PUBLIC` if they come from there.
+
+    They do not affect `ok`.
+    """
 
     @property
     def advice(self) -> tuple[str, ...]:
         """Messages that tell an operator which problems were found and how to fix them.
 
         The messages cover a full disk, transaction ID wraparound, missing or disabled database objects, failed Citus
-        workers and changed collations. Some of these cause no failure yet, so `ok` can be True even if there is advice.
+        workers, changed collations and exposed tables. Some of these cause no failure yet, so `ok` can be True even if
+        there is advice.
         """
         advice: list[str] = []
         if self.error is not None and self.error.sqlstate == DISK_FULL:
@@ -169,6 +181,13 @@ class Health:
                 "DATABASE CONCURRENTLY with the database name, and remove any duplicates that it reports; then "
                 f"{'; '.join(statements)}"
             )
+        if self.exposed_to:
+            roles = ", ".join(self.exposed_to)
+            advice.append(
+                f"clients of an HTTP data API can use the library's tables through the privileges of {roles}. Give "
+                "your services their own privileges (see docs/roles.md), and run, as the owner of the tables: "
+                f"REVOKE ALL ON {', '.join(self.exposed_tables)} FROM {roles} CASCADE"
+            )
         return tuple(advice)
 
     @property
@@ -183,6 +202,16 @@ class Health:
         fits = schema.fits(self.revision, self.oldest_release) and not self.silent_workers
         intact = not self.broken and not self.changed_collations
         return self.connected and self.writable and fits and readable and intact
+
+
+def _unpickle(health: Health, state: list[object]) -> None:
+    """Restore the fields, and use the defaults of those that the pickle of an earlier release lacks."""
+    for index, field in enumerate(fields(health)):
+        object.__setattr__(health, field.name, state[index] if index < len(state) else field.default)
+
+
+# Before Python 3.11.4, `dataclass` replaces a `__setstate__` that the class defines.
+setattr(Health, "__setstate__", _unpickle)  # noqa: B010
 
 
 def of_replica(address: str, answer: ServerState | MeshStorageError, primary: ServerState | None) -> ReplicaHealth:

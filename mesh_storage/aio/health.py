@@ -35,9 +35,8 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
         options = TransactionOptions(read_only=True, timeout=health.TIMEOUT_S, overflow=True)
         async with await pool.acquire(options) as transaction:
             started = time.perf_counter()
-            ((is_read_only, has_citus, transactions_left, broken, collations),) = await transaction.fetch_all(
-                health.FACTS
-            )
+            (row,) = await transaction.fetch_all(health.FACTS)
+            is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations = row
             facts = replace(
                 facts,
                 connected=True,
@@ -60,6 +59,9 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                     missing_privileges=missing,
                     broken=tuple(broken) if tables.revision == facts.head else (),
                 )
+                if may_have_api_roles:
+                    ((exposed, roles),) = await transaction.fetch_all(health.EXPOSED)
+                    facts = replace(facts, exposed_tables=tuple(exposed), exposed_to=tuple(roles))
                 if has_citus:
                     silent = await transaction.fetch_all(health.WORKERS)
                     facts = replace(facts, silent_workers=tuple(name for (name,) in silent))

@@ -28,6 +28,7 @@ from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, distribution, table_lookup
 from mesh_storage.schema.migrations import compatibility, frozen_sql, runner
+from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.sync.bootstrap import require_session
@@ -254,6 +255,7 @@ def _complete(
             overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
         if manifest.revision >= frozen_sql.DELIVERY_HINT and "mesh_deliveries" not in location.tables:
             execute(connection, *frozen_sql.read(frozen_sql.DELIVERY_HINT, "upgrade"))
+        execute(connection, close_new_objects_sql(_version_table(manifest)))
         if upgrade:
             migrate_for_restore.bring_to(session, connection, catalog.locate(connection), schema.head())
     # Run ANALYZE before the commit, so that it cannot fail after the restore has been committed.

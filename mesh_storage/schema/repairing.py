@@ -12,6 +12,7 @@ from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
 from mesh_storage.schema.migrations import frozen_sql, runner
+from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.sql_helpers import execute, quoted, translated, value
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -101,7 +102,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
 
         def carry_out(step: tuple[str, ...]) -> None:
             with connection.transaction():
-                execute(connection, *step)
+                execute(connection, *step, close_new_objects_sql())
 
         try:
             execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")

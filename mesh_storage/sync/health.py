@@ -37,7 +37,8 @@ def _query_primary(pool: Pool, *, with_position: bool) -> tuple[Health, ServerSt
         options = TransactionOptions(read_only=True, timeout=health.TIMEOUT_S, overflow=True)
         with pool.acquire(options) as transaction:
             started = time.perf_counter()
-            ((is_read_only, has_citus, transactions_left, broken, collations),) = transaction.fetch_all(health.FACTS)
+            (row,) = transaction.fetch_all(health.FACTS)
+            is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations = row
             facts = replace(
                 facts,
                 connected=True,
@@ -60,6 +61,9 @@ def _query_primary(pool: Pool, *, with_position: bool) -> tuple[Health, ServerSt
                     missing_privileges=missing,
                     broken=tuple(broken) if tables.revision == facts.head else (),
                 )
+                if may_have_api_roles:
+                    ((exposed, roles),) = transaction.fetch_all(health.EXPOSED)
+                    facts = replace(facts, exposed_tables=tuple(exposed), exposed_to=tuple(roles))
                 if has_citus:
                     silent = transaction.fetch_all(health.WORKERS)
                     facts = replace(facts, silent_workers=tuple(name for (name,) in silent))

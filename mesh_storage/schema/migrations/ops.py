@@ -21,6 +21,7 @@ from alembic import op
 
 from mesh_storage.schema.migrations import frozen_sql, lock_timeouts, runner
 from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
+from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.privileges.auto_grant import granted_by_upgrade
 from mesh_storage.schema.sql_helpers import column, execute, oid_of, rows
 from mesh_storage.schema.triggers.library_tables import DISTRIBUTED
@@ -124,6 +125,7 @@ def lock(table: str, referring: str | None = None) -> None:
 
 def begin_with(work: Callable[[], None]) -> None:
     """Commit the work done so far, and call `work` in a new transaction. Retry `work` until it acquires its locks."""
+    op.execute(close_new_objects_sql())
     _end_transaction()
 
     def attempt() -> None:
@@ -209,6 +211,7 @@ def outside_transaction() -> Generator[None]:
     if _in_callers_transaction():
         yield
         return
+    op.execute(close_new_objects_sql())
     with op.get_context().autocommit_block():
         op.execute(f"SET lock_timeout TO '{lock_timeouts.NON_BLOCKING_TIMEOUT_S}s'")
         op.execute("SET statement_timeout TO 0")

@@ -1,6 +1,7 @@
 """Automatically grant existing roles the privileges they need on the tables and columns that a migration adds.
 
 The grants run in the same transaction as each revision, so a role never sees a new table without its privileges.
+An API role never receives any, whatever it has on the existing tables.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
+from mesh_storage.schema.privileges.api_roles import API_ROLES
 from mesh_storage.schema.privileges.app_tables import AppRelations, schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
@@ -23,7 +25,8 @@ _ROLES_ON_LIBRARY_TABLES = f"""
     SELECT rolname, count(*) FILTER (WHERE privilege_type = 'INSERT') > 0
     FROM pg_class, aclexplode(relacl) JOIN pg_roles ON pg_roles.oid = grantee
     WHERE relnamespace = quote_ident(current_schema())::regnamespace AND relname IN ({literals(*GO_TABLES)})
-    AND grantee <> relowner AND has_table_privilege(grantee, '{VERSION_TABLE}', 'SELECT') GROUP BY rolname
+    AND grantee <> relowner AND has_table_privilege(grantee, '{VERSION_TABLE}', 'SELECT')
+    AND grantee NOT IN ({API_ROLES}) GROUP BY rolname
     HAVING count(*) FILTER (WHERE privilege_type = 'SELECT') = {len(GO_TABLES)}
     AND count(*) FILTER (WHERE privilege_type = 'INSERT') IN (0, {len(GO_TABLES)})
 """
@@ -37,11 +40,11 @@ _APP_TABLES = f"""
     )
 """
 # Select the roles that have SELECT on all of the given tables, and whether each role has INSERT on any of them.
-_ROLES_ON = """
+_ROLES_ON = f"""
     WITH known AS (SELECT to_regclass(name) AS id FROM unnest(%s::text[]) AS name)
     SELECT rolname, bool_or(privilege_type = 'INSERT')
     FROM known JOIN pg_class ON pg_class.oid = id, aclexplode(relacl) JOIN pg_roles ON pg_roles.oid = grantee
-    WHERE grantee <> relowner GROUP BY rolname
+    WHERE grantee <> relowner AND grantee NOT IN ({API_ROLES}) GROUP BY rolname
     HAVING count(*) FILTER (WHERE privilege_type = 'SELECT') = (SELECT count(*) FROM known)
 """
 
@@ -49,6 +52,7 @@ _ROLES_ON = """
 def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
     """Return a callback that grants service and reader roles their privileges on objects that a revision added."""
     known = {*column(connection, _LIBRARY_TABLES_AND_COLUMNS)}
+    is_first_upgrade = known.isdisjoint(GO_TABLES)
 
     def keep() -> None:
         nonlocal known
@@ -56,11 +60,12 @@ def granter_for_library_tables(connection: Connection) -> Callable[[], None]:
         known = {*column(connection, _LIBRARY_TABLES_AND_COLUMNS)}
         if known <= before:
             return
+        added = known - before
         for role, needed in _roles(connection):
+            if is_first_upgrade and needed is SERVICE:
+                continue  # Only default privileges can have made it a writer, and they also apply to the later tables.
             for table, privileges in needed.items():
-                if wanted := [
-                    privilege for privilege in privileges if {table, _column_of(table, privilege)} & (known - before)
-                ]:
+                if wanted := [privilege for privilege in privileges if _object_of(table, privilege) in added]:
                     execute(connection, f"GRANT {', '.join(wanted)} ON {table} TO {quoted(role)}")
 
     return keep
@@ -113,5 +118,7 @@ def _roles(connection: Connection) -> list[tuple[str, Grants]]:
     return [(role, SERVICE if writes else READER) for role, writes in rows(connection, _ROLES_ON_LIBRARY_TABLES)]
 
 
-def _column_of(table: str, privilege: str) -> str:
-    return f"{table}.{privilege.partition('(')[2].rstrip(')')}"
+def _object_of(table: str, privilege: str) -> str:
+    """Return `table.column` for a column privilege, and otherwise the table."""
+    name = privilege.partition("(")[2].rstrip(")")
+    return f"{table}.{name}" if name else table

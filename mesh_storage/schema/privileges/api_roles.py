@@ -1,0 +1,96 @@
+"""Keep the library's objects closed to the roles of an HTTP data API, such as those of Supabase, Neon and PostgREST.
+
+These providers give their API roles default privileges on every new table, which publishes the table on the internet.
+Everything here is plain SQL, so that scripts generated with `--sql` behave like an online upgrade.
+"""
+
+from __future__ import annotations
+
+from mesh_storage.models.table_names import GO_TABLES, TABLES, VERSION_TABLE
+from mesh_storage.schema.privileges.required import SEQUENCES
+from mesh_storage.schema.sql_helpers import literals
+from mesh_storage.schema.table_lookup import PREFIX
+
+_USUAL_NAMES = literals("anon", "anonymous", "authenticated")
+MAY_EXIST = f"EXISTS (SELECT FROM pg_roles WHERE rolname IN ({_USUAL_NAMES}, 'authenticator'))"
+"""A cheap SQL condition that is false on a server without API roles."""
+
+# Recognize a role that `mesh-storage roles` has set up. That command grants CONNECT, leaves only SELECT on the version
+# table, and removes the role's default privileges.
+_IS_NAMED = f"""
+    api.oid IN (SELECT grantee FROM pg_database, aclexplode(datacl) WHERE datname = current_database())
+    AND EXISTS (
+        SELECT FROM pg_class WHERE pg_class.oid = to_regclass('{VERSION_TABLE}')
+        AND ARRAY(SELECT privilege_type FROM aclexplode(relacl) WHERE grantee = api.oid) = ARRAY['SELECT']
+        AND NOT EXISTS (
+            SELECT FROM pg_default_acl, aclexplode(defaclacl) WHERE grantee = api.oid
+            AND defaclrole = relowner AND defaclnamespace IN (0, relnamespace) AND defaclobjtype = 'r'
+        )
+    )
+"""
+# Supabase's `service_role` is left out, because only the project's secret key can become that role.
+API_ROLES = f"""
+    WITH RECURSIVE api AS (
+        SELECT oid, rolname FROM pg_roles
+        WHERE NOT rolsuper AND (rolname IN ({_USUAL_NAMES}) AND NOT rolcanlogin OR rolname = 'authenticator')
+        UNION
+        SELECT granted.oid, granted.rolname FROM api
+        JOIN pg_auth_members ON member = api.oid JOIN pg_roles AS granted ON granted.oid = roleid
+        WHERE NOT granted.rolsuper AND granted.rolname <> 'service_role'
+    )
+    SELECT oid FROM api WHERE rolname <> 'authenticator' AND NOT ({_IS_NAMED})
+"""
+"""A query for the OIDs of the API roles.
+
+These are the roles with a usual name that cannot log in, and the roles that they or `authenticator` can become.
+"""
+
+EXPOSED = f"""
+    WITH api_role AS ({API_ROLES}), exposed AS (
+        SELECT concat(relnamespace::regnamespace, '.', quote_ident(relname)) AS name, api_role.oid AS role, grantee
+        FROM unnest(ARRAY[{literals(*TABLES, *SEQUENCES)}]) AS name JOIN pg_class ON pg_class.oid = to_regclass(name),
+        LATERAL (
+            SELECT grantee FROM aclexplode(relacl)
+            UNION
+            SELECT grantee FROM pg_attribute, aclexplode(attacl) WHERE attrelid = pg_class.oid AND NOT attisdropped
+        ) AS granted, api_role
+        WHERE grantee <> relowner AND api_role.oid <> relowner
+        AND has_schema_privilege(api_role.oid, relnamespace, 'USAGE')
+        AND (grantee = 0 OR grantee IN (SELECT oid FROM api_role) AND pg_has_role(api_role.oid, grantee, 'USAGE'))
+    )
+    SELECT ARRAY(SELECT DISTINCT name FROM exposed ORDER BY 1), ARRAY(
+        SELECT role::regrole::text FROM exposed UNION SELECT 'PUBLIC' FROM exposed WHERE grantee = 0 ORDER BY 1
+    )
+"""
+"""A query for the library's tables and sequences that API roles can use, and for the roles to revoke them from."""
+
+
+def close_new_objects_sql(*more_tables: str) -> str:
+    """Return a statement that revokes what API roles received on library objects in the current transaction.
+
+    Run it before each commit that may create an object, with the library's schema on the `search_path`. Earlier grants
+    are kept. The name prefix also covers the sequences, the functions and a later release's tables in a backup.
+    """
+    # PostgreSQL adds a row to pg_shdepend when a role gets its first privilege on an object. The age of a row that this
+    # transaction wrote is 0, or negative if it used a savepoint. The lower bound excludes rows from before a
+    # wraparound.
+    statement = f"""
+        DO $do$ DECLARE step text; BEGIN
+            IF NOT {MAY_EXIST} THEN RETURN; END IF;
+            FOR step IN
+                SELECT concat('REVOKE ALL ON ', object, ' FROM ', refobjid::regrole, ' CASCADE')
+                FROM pg_shdepend JOIN (
+                    SELECT tableoid, oid, oid::regclass::text FROM pg_class WHERE pg_table_is_visible(oid)
+                    AND (relname IN ({literals(*GO_TABLES, *more_tables)}) OR relname ~ '^{PREFIX}')
+                    UNION ALL
+                    SELECT tableoid, oid, concat('ROUTINE ', oid::regprocedure) FROM pg_proc
+                    WHERE proname ~ '^{PREFIX}' AND pg_function_is_visible(oid)
+                ) AS ours (class, id, object) ON classid = class AND objid = id
+                WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND deptype = 'a'
+                AND age(pg_shdepend.xmin) BETWEEN -10000000 AND 0 AND refobjid IN ({API_ROLES})
+            LOOP
+                EXECUTE step;
+            END LOOP;
+        END $do$
+    """
+    return " ".join(statement.split())  # An offline script repeats the statement before each commit.

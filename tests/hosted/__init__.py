@@ -1,0 +1,1 @@
+"""Tests on local imitations of hosted PostgreSQL services."""
