@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import pwd
 import shutil
 import subprocess
 import sys
@@ -30,7 +29,12 @@ PARAMETERS = (
     "synchronous_commit=off",
     "full_page_writes=off",
 )
-WHERE = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/homebrew/opt/postgresql@{}/bin")
+WHERE = (
+    "/usr/lib/postgresql/{}/bin",
+    "/usr/pgsql-{}/bin",
+    "/opt/homebrew/opt/postgresql@{}/bin",
+    "/usr/local/opt/postgresql@{}/bin",
+)
 ROOT = Path(__file__).parent.parent
 DOWNLOADS = ROOT / "build" / "programs"
 """The directory in which tools/test_pairs.py installs missing versions."""
@@ -50,15 +54,20 @@ def find(version: str) -> Path | None:
 
 def account() -> tuple[int, int] | tuple[None, None]:
     """Return the uid and gid for the server, which refuses to run as root."""
-    if os.geteuid() != 0:
+    if sys.platform == "win32" or os.geteuid() != 0:
         return None, None
+    import pwd
+
     accounts = {entry.pw_name: (entry.pw_uid, entry.pw_gid) for entry in pwd.getpwall()}
     return next(accounts[name] for name in ("postgres", "nobody") if name in accounts)
 
 
 @contextmanager
-def server(programs: Path) -> Generator[str]:
-    """Run a temporary server from the binaries in `programs` during the block, and yield its URL."""
+def server(programs: Path, *, port: int | None = None) -> Generator[str]:
+    """Run a temporary server from the binaries in `programs` during the block, and yield its URL.
+
+    With `port`, the URL uses TCP on 127.0.0.1 instead of a private Unix-domain socket.
+    """
     user, group = account()
     # Drop root's supplementary groups. A parent directory may deny access to one of those groups while allowing access
     # to other users.
@@ -80,9 +89,11 @@ def server(programs: Path) -> Generator[str]:
             stdout=subprocess.DEVNULL,
         )
         parameters = [option for parameter in PARAMETERS for option in ("-c", parameter)]
+        if port is not None:
+            parameters += ["-c", "listen_addresses=127.0.0.1"]
         with (home / "log").open("wb") as log:
             process = subprocess.Popen(
-                [programs / "postgres", "-D", data, "-k", home, "-p", "5432", *parameters],
+                [programs / "postgres", "-D", data, "-k", home, "-p", str(port or 5432), *parameters],
                 user=user,
                 group=group,
                 extra_groups=extra_groups,
@@ -96,7 +107,7 @@ def server(programs: Path) -> Generator[str]:
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise SystemExit(f"the server did not start: {(home / 'log').read_text()}")
                 time.sleep(0.05)
-            yield f"postgresql://postgres@/postgres?host={home}&port=5432"
+            yield f"postgresql://postgres@/postgres?host={'127.0.0.1' if port else home}&port={port or 5432}"
         finally:
             process.terminate()
             try:

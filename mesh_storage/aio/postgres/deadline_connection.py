@@ -8,7 +8,6 @@ behavior of `wait` that the module relies on.
 from __future__ import annotations
 
 import logging
-import select
 import threading
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
@@ -35,7 +34,7 @@ from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_lar
 from mesh_storage.postgres.statement import Row, check_parameter_count
 from mesh_storage.postgres.tls_buffer import reading_buffered_data
 from mesh_storage.postgres.types import jsonb
-from mesh_storage.util import clock
+from mesh_storage.util import clock, platforms
 
 T = TypeVar("T")
 
@@ -76,6 +75,8 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
     """The number of statements executed through cursors that wrote at least one row."""
     recorded_settings: list[tuple[Any, Params | None]] | None = None
     """While this is a list, cursors append the statements that may have changed a setting."""
+    waits_at_limit = True
+    """Whether `open` keeps trying while the server has too many connections."""
     _cleaning_up = False
     """True while cleanup is in progress. If the deadline expires during cleanup, the connection is closed instead of
     the statement being cancelled."""
@@ -84,8 +85,8 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         super().__init__(*args)
         self.cursor_factory = AsyncSessionCursor
         self._socket_waiter = AsyncSocketWaiter()
-        self._poll = select.poll()
-        self._poll.register(self.fileno(), select.POLLIN)
+        self._poll = platforms.create_poll()
+        self._poll.register(self.fileno(), platforms.POLLIN)
         self._uses_tls = self.pgconn.ssl_in_use
 
     @classmethod
@@ -94,10 +95,11 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
 
         Raises:
             psycopg.OperationalError: No server accepted the connection or responded in time.
+            UnavailableError: The password provider failed.
         """
         seconds = time_to_connect(parameters)
         end = None if seconds is None else clock.now() + seconds
-        future = multihost.connecting(parameters, seconds)
+        future = multihost.connecting(parameters, seconds, waits_at_limit=cls.waits_at_limit)
         try:
             connection = cls(await result_within(future, seconds), tuple_row)
         except BaseException as error:
