@@ -58,6 +58,7 @@ nav:
           - deploying.md
           - operations.md
           - roles.md
+          - hosted.md
           - rolling.md
           - older-databases.md
           - migrating-from-go.md
