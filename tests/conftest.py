@@ -11,7 +11,7 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,7 @@ from tools.test_matrix import find
 
 FROZEN_S = 6.0
 LONGEST_TMPDIR = 30
+OPEN_FILES = 1024
 KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
 
 pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
@@ -42,7 +43,7 @@ shared = sync_api.shared
 
 
 def pytest_configure() -> None:
-    """Restore the SIGINT handler, and enable coverage for the bundled server's supervisor.
+    """Adapt to the platform, restore the SIGINT handler, and enable coverage for the bundled server's supervisor.
 
     A shell makes background commands ignore SIGINT, and the processes that tests start would inherit that. The
     supervisor receives only a few environment variables, so the coverage variables must be added.
@@ -54,6 +55,7 @@ def pytest_configure() -> None:
         use_selector_loops()
     else:
         use_short_temporary_directory()
+        allow_open_files()
 
 
 def use_selector_loops() -> None:
@@ -72,6 +74,16 @@ def use_short_temporary_directory() -> None:
         directory = os.path.realpath("/tmp")  # noqa: S108 - the tests create private subdirectories
     if directory != tempfile.gettempdir():
         os.environ["TMPDIR"] = tempfile.tempdir = directory
+
+
+def allow_open_files() -> None:
+    """Raise the limit on open files to the default of Linux. On macOS, it is 256."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < OPEN_FILES:
+        with suppress(ValueError):  # The hard limit is lower.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, hard))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

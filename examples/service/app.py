@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
 import secrets
+import socket
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -54,7 +54,7 @@ def migrate(connection: Connection) -> None:
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
     """Open the storage and run the background tasks until the application shuts down."""
-    name = f"{os.uname().nodename}-{secrets.token_hex(4)}"
+    name = f"{socket.gethostname()}-{secrets.token_hex(4)}"
     meters = MeterProvider([PrometheusMetricReader()])
     async with AsyncMeshStorage.open(telemetry=Telemetry(meters)) as storage:
         async with storage.begin() as uow:

@@ -29,6 +29,7 @@ from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.measurement import Measurement
 from benchmarks.harness.report import Report
 from benchmarks.workloads import direct_calls, growth
+from tests.support.platforms import needs_linux
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -60,6 +61,7 @@ def quick_run(tmp_path_factory: pytest.TempPathFactory) -> QuickRun:
     return QuickRun(json.loads((made / "figures.json").read_text()), (made / "it.svg").read_text())
 
 
+@needs_linux("the benchmark reads /proc")
 def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: QuickRun) -> None:
     workloads = {each.name for module in MODULES if module != growth for each in getattr(module, "WORKLOADS", [])}
     assert {one["workload"] for one in quick_run.figures["comparisons"]} == workloads
@@ -74,6 +76,7 @@ def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: Q
     )  # A stream may need no additional memory.
 
 
+@needs_linux("the benchmark reads /proc")
 def test_growth_benchmark_reports_results_and_writes_svg_chart(quick_run: QuickRun) -> None:
     measured = {(point["workload"], point["rows"]) for point in quick_run.figures["growth"]}
     assert measured == {(workload.name, rows) for workload in growth.WORKLOADS for rows in (1000, 2000)}
@@ -91,6 +94,7 @@ def page_copy(tmp_path: Path) -> Path:
 
 
 @pytest.mark.skipif(not direct_calls.WORKLOADS, reason="psycopg-pool is not installed")
+@needs_linux("the benchmark reads /proc")
 def test_complete_run_fills_every_generated_table_and_chart(quick_run: QuickRun, page_copy: Path) -> None:
     page_copy.write_text(re.sub(r"(?m)(^\|.*\n)+", "| stale |\n", page_copy.read_text()))
     chart = page_copy.with_name("performance-callers.svg")
@@ -167,6 +171,7 @@ def test_benchmark_only_option_selects_workloads(
             assert f"\n{arguments[arguments.index('--only') + 1]}" in capsys.readouterr().out
 
 
+@needs_linux("the benchmark reads /proc")
 def test_large_table_benchmark_reports_results_for_each_size(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -188,6 +193,7 @@ def test_large_table_benchmark_reports_results_for_each_size(
     assert small["backup_size"] < big["backup_size"]
 
 
+@needs_linux("the benchmark reads /proc")
 def test_retention_benchmark_reports_samples_and_purges_old_messages(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,6 +18,7 @@ from benchmarks.fleet.server import start_citus, start_server
 from benchmarks.workloads.distributed_client import OPERATIONS
 from mesh_storage import MeshStorage, Message
 from mesh_storage.testing import Databases
+from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT
 
 needs_citus = pytest.mark.skipif(not os.environ.get("CITUS_BIN"), reason="CITUS_BIN is not set")
@@ -60,6 +61,7 @@ def test_outage_audit_finds_lost_heartbeats_and_acknowledgements(mesh_storage_da
 
 
 @pytest.mark.slow
+@needs_linux("the benchmark reads /proc")
 def test_cost_benchmark_measures_every_operation_on_a_single_server() -> None:
     with start_server() as server:
         costs = distributed.measure(server, {"new": ROOT}, tasks=4, seconds=0.1)["new"]
@@ -69,6 +71,7 @@ def test_cost_benchmark_measures_every_operation_on_a_single_server() -> None:
 
 @needs_citus
 @pytest.mark.slow
+@needs_linux("the benchmark reads /proc")
 def test_fleet_distributes_its_database_on_a_given_coordinator(tmp_path: Path) -> None:
     path = tmp_path / "citus.json"
     with start_citus(1) as servers:
@@ -81,6 +84,7 @@ def test_fleet_distributes_its_database_on_a_given_coordinator(tmp_path: Path) -
 @needs_citus
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@needs_linux("the benchmark reads /proc")
 def test_killed_worker_affects_only_its_own_nodes(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--nodes", "300", "--seconds", "9", "--workers", "2", "--kill-worker"])
     output = capsys.readouterr().out

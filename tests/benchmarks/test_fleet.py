@@ -17,6 +17,7 @@ from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
 from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recovery
 from benchmarks.fleet.sample import Histogram, Sample
 from benchmarks.fleet.server import start_server
+from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT
 
 RESULTS = ROOT / "benchmarks/fleet.json"
@@ -68,6 +69,7 @@ def test_scaling_docs_match_recorded_fleet_results(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@needs_linux("the benchmark reads /proc")
 def test_both_services_deliver_everything_and_leave_the_server_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "fleet.json"
     options = ["--nodes", "200", "--seconds", "2", "--processes", "2", "--key", "--service", "library", "baseline"]
@@ -84,6 +86,7 @@ def test_both_services_deliver_everything_and_leave_the_server_unchanged(tmp_pat
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("option", "expected"), [("--soak", "restarted the server"), ("--overload=3", "recovered")])
+@needs_linux("the benchmark reads /proc")
 def test_disturbed_run_loses_nothing(option: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     main(["--nodes", "200", "--seconds", "4", option])
     output = capsys.readouterr().out
@@ -93,6 +96,7 @@ def test_disturbed_run_loses_nothing(option: str, expected: str, capsys: pytest.
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@needs_linux("the benchmark reads /proc")
 def test_http_fleet_survives_restarts_of_all_processes(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--nodes", "300", "--seconds", "12", "--http", "2", "--features", "tokens", "metrics", "--soak"])
     output = capsys.readouterr().out

@@ -7,14 +7,13 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 import psycopg
 
 from tests.chaos import failures
 from tests.chaos.history import Record
 from tests.support.postgres_servers import Cluster, send
-from tests.support.processes import eventually
+from tests.support.processes import eventually, status
 
 APPLICATION = "chaos"
 _VICTIM = f"SELECT pid FROM pg_stat_activity WHERE application_name = '{APPLICATION}' ORDER BY random() LIMIT 1"
@@ -94,7 +93,7 @@ class Disturber:
             send(pid, signal.SIGKILL)
             self._note("session killed")
             # The postmaster accepts connections until it has reaped the backend, and only then starts crash recovery.
-            assert eventually(lambda: not Path(f"/proc/{pid}").exists()), f"the killed backend {pid} did not exit"
+            assert eventually(lambda: status(pid) is None), f"the killed backend {pid} did not exit"
             self._await_primary()
 
     def _await_primary(self) -> None:

@@ -24,7 +24,7 @@ from tests.chaos.disturber import Disturber
 from tests.chaos.failures import SEED
 from tests.chaos.history import Record
 from tests.support.postgres_servers import Cluster
-from tests.support.processes import ROOT, eventually
+from tests.support.processes import ROOT, eventually, status
 
 pytestmark = pytest.mark.slow
 
@@ -80,10 +80,7 @@ class Workers:
 
     @staticmethod
     def _stands_still(pid: int) -> bool:
-        try:
-            return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
-        except FileNotFoundError:
-            return False
+        return status(pid) == "stopped"
 
 
 def send(cluster: Cluster) -> None:

@@ -10,10 +10,11 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import psutil
 import psycopg
 import pytest
 
@@ -22,13 +23,14 @@ from mesh_storage.embedded import server
 from mesh_storage.embedded.server import EmbeddedServer
 from tests.embedded.processes import HOLD, hold, places, postmaster, processes_that_name, put_and_get, supervisor
 from tests.rolling.conftest import COMMIT, taken
-from tests.support.processes import eventually
+from tests.support.platforms import needs_linux
+from tests.support.processes import eventually, is_running
 
 pytestmark = pytest.mark.slow
 
 
 def alive(pid: int | None) -> bool:
-    return pid is not None and Path(f"/proc/{pid}").exists()
+    return pid is not None and psutil.pid_exists(pid)
 
 
 @pytest.fixture
@@ -55,6 +57,7 @@ def test_embedded_server_is_shared_and_stops_after_last_process_exits(home: Path
 
 
 @pytest.mark.parametrize("first", ["release", "checkout"])
+@needs_linux("the previous release cannot start a server elsewhere")
 def test_embedded_server_is_shared_with_previous_release(home: Path, tmp_path: Path, first: str) -> None:
     url, release = f"embedded:{home}", taken(COMMIT, tmp_path / "release")
     start = {"release": lambda: release.start(url, "-c", HOLD, url), "checkout": lambda: hold(url)}
@@ -85,7 +88,7 @@ def test_open_recovers_embedded_server_after_supervisor_is_killed(home: Path) ->
         put_and_get(storage)
         pid, parent = postmaster(home), supervisor(home)
         os.kill(parent, signal.SIGKILL)
-        assert eventually(lambda: not alive(parent) or "Z" in Path(f"/proc/{parent}/stat").read_text())
+        assert eventually(lambda: not is_running(parent))
         with MeshStorage.open(f"embedded:{home}") as other, other.begin(read_only=True) as uow:
             assert uow.state.get("k").value == b"v"
             assert postmaster(home) != pid
@@ -97,10 +100,8 @@ def test_open_waits_for_embedded_server_restart_after_crash(home: Path) -> None:
         for _ in range(3):
             process = postmaster(home)
             os.kill(process, signal.SIGKILL)
-            status = Path(f"/proc/{process}/status")
-            with suppress(OSError):  # The process is already gone if the supervisor has reaped it.
-                while "zombie" not in status.read_text():
-                    pass
+            while is_running(process):
+                pass
             with closing(EmbeddedServer.open(home)):
                 assert postmaster(home) != process
 
@@ -276,4 +277,4 @@ def test_embedded_server_started_by_root_runs_as_unprivileged_user(home: Path) -
         owner = (home / "data").stat().st_uid
         assert pwd.getpwuid(owner).pw_name in {"postgres", "nobody"}
         pid = postmaster(home)
-        assert Path(f"/proc/{pid}").stat().st_uid == owner
+        assert psutil.Process(pid).uids().effective == owner

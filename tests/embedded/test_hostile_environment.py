@@ -19,6 +19,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
@@ -29,6 +30,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.testing import databases
 from tests.embedded.processes import hold, places, postmaster, put_and_get, supervisor
+from tests.support.platforms import IS_LINUX, IS_ROOT, needs_linux
 from tests.support.processes import ROOT, eventually
 
 pytestmark = pytest.mark.slow
@@ -42,7 +44,7 @@ VARIABLES = {option.envvar.decode(): "nonsense" for option in pq.Conninfo.get_de
     "PGDATA": "/nowhere",
 }
 
-as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount, and be another user")
+as_root = pytest.mark.skipif(not (IS_LINUX and IS_ROOT), reason="needs root on Linux: mount, unshare and setpriv")
 
 
 def run(
@@ -91,6 +93,7 @@ def test_embedded_server_ignores_and_preserves_libpq_environment_variables(
     assert {f"{name}={value}" for name, value in VARIABLES.items()} <= set(inherited)
 
 
+@needs_linux("the original environment of another process")
 def test_embedded_server_does_not_inherit_secrets_from_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,9 +101,9 @@ def test_embedded_server_does_not_inherit_secrets_from_environment(
     monkeypatch.setenv("STRIPE_KEY", "hidden")
     with MeshStorage.open(f"embedded:{tmp_path}"):
         for process in (postmaster(tmp_path), supervisor(tmp_path)):
-            variables = Path(f"/proc/{process}/environ").read_bytes()
-            assert b"PATH=" in variables
-            assert b"hidden" not in variables
+            variables = psutil.Process(process).environ()
+            assert "PATH" in variables
+            assert "hidden" not in str(variables)
 
 
 def test_database_fixtures_ignore_libpq_connection_variables(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,6 +171,7 @@ def test_embedded_server_removes_group_permissions_from_data_directory(tmp_path:
         assert [stat.S_IMODE(place.stat().st_mode) for place in (home / "data", sockets)] == [0o700, 0o700]
 
 
+@needs_linux("a RAM disk")
 def test_embedded_server_survives_removal_of_shared_memory_files(tmp_path: Path) -> None:
     """Systemd removes a user's files in /dev/shm when their last session ends (PostgreSQL manual, 18.4.2)."""
     with MeshStorage.open(f"embedded:{tmp_path}") as storage:
@@ -221,6 +225,7 @@ def test_memory_server_reports_insufficient_disk_space(tmp_path: Path) -> None:
     assert done.stdout.startswith(words), done.stdout + done.stderr
 
 
+@needs_linux("a RAM disk")
 @pytest.mark.parametrize(("free", "in_ram"), [(0.5, False), (2, True)])
 def test_temporary_server_uses_ram_disk_if_it_has_enough_space(
     monkeypatch: pytest.MonkeyPatch, free: float, *, in_ram: bool
@@ -331,7 +336,7 @@ def thread_of(owner: os.stat_result, _data: Path) -> Iterator[int]:
     os.waitpid(child, 0)
 
 
-@pytest.mark.parametrize("somebody", [process_of, thread_of])
+@pytest.mark.parametrize("somebody", [process_of, pytest.param(thread_of, marks=needs_linux("thread IDs"))])
 def test_embedded_server_starts_when_stale_pid_file_names_live_process(somebody: Any, tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     with MeshStorage.open(f"embedded:{home}") as storage:

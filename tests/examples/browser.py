@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from tests.support.platforms import IS_LINUX
 from tests.support.processes import eventually
 
 
@@ -86,7 +87,7 @@ def browsing(url: str, *, width: int = 1280, touch: bool = False) -> Generator[B
     """Yield a browser that has started to load `url`."""
     program = shutil.which("chromium")
     if program is None:
-        assert not os.environ.get("CI"), "the page must be looked at: apt-get install chromium"
+        assert not (IS_LINUX and os.environ.get("CI")), "the page must be looked at: apt-get install chromium"
         pytest.skip("there is no chromium to look at the page with")
     ours, theirs = socket.socketpair()
     ours.settimeout(60)

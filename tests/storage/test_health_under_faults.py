@@ -25,6 +25,7 @@ from mesh_storage import (
 )
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.bootstrap import open_server
+from tests.support.platforms import needs_linux
 from tests.support.postgres_servers import PostgresServer, new_server, unused_port
 from tests.support.processes import eventually
 
@@ -171,6 +172,7 @@ def test_health_warns_before_and_after_transaction_id_wraparound_limit(worn: Pos
 
 
 @pytest.mark.slow
+@needs_linux("/dev/full")
 def test_health_detects_full_disk(worn: PostgresServer) -> None:
     """The test simulates a full disk by linking the server's snapshot export files to /dev/full."""
     for process in range(12):

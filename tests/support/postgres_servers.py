@@ -117,9 +117,13 @@ class PostgresServer:
             time.sleep(0.01)
 
     def end(self) -> None:
-        """Kill the server if it is still running."""
+        """Kill the server if it is still running, and free its shared memory."""
         if self._process is not None and self._process.poll() is None:
             self.stop(signal.SIGKILL)
+        # A killed server leaves its System V shared memory segment behind, and macOS allows only 32 of them.
+        with suppress(OSError, IndexError):
+            segment = (self.data / "postmaster.pid").read_text().split("\n")[6].split()[1]
+            subprocess.run(["ipcrm", "-m", segment], capture_output=True, check=False)
 
     def freeze(self) -> None:
         """Suspend all server processes, to simulate a paused machine."""

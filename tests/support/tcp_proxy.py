@@ -45,9 +45,9 @@ class Relay:
         """Shut down all connections, and refuse new connections."""
         # On macOS, `shutdown` fails on a listening socket, so only a connection ends the wait in `accept`.
         self._stopped.add(self._listener)
-        with socket.socket(socket.AF_UNIX) as waker:
-            waker.setblocking(False)
-            waker.connect_ex(str(self._path))
+        with socket.socket(self._listener.family) as waker, suppress(OSError):
+            waker.settimeout(1)
+            waker.connect(self._listener.getsockname())
         self._path.unlink(missing_ok=True)
         for each in (self._listener, *self._open):
             with suppress(OSError):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import ROOT, eventually
+from tests.support.processes import ROOT, eventually, is_running
 
 SERVER = """
     import subprocess, sys, time
@@ -33,7 +33,7 @@ def test_reaper_stops_server_when_test_process_is_killed(tmp_path: Path, how: si
         assert test.stdout is not None
         server = int(test.stdout.readline())
         test.send_signal(how)
-    assert eventually(lambda: not home.exists() and not Path(f"/proc/{server}").exists())
+    assert eventually(lambda: not home.exists() and not is_running(server))
 
 
 RUN = """
@@ -65,4 +65,4 @@ def test_pytest_reports_failures_immediately_and_stops_when_make_is_killed(tmp_p
         assert eventually(lambda: written.exists() and written.read_text().endswith("\n"))
         make.kill()
         assert "KeyboardInterrupt" in make.stdout.read()
-    assert not Path(f"/proc/{int(written.read_text())}").exists()
+    assert not is_running(int(written.read_text()))
