@@ -1,5 +1,7 @@
 # Development commands. Run `make help` for a list.
-PYTHON ?= python3
+# The python3 of macOS is 3.9, so use the first interpreter on PATH that is new enough.
+PYTHON ?= $(shell for python in python3 python3.14 python3.13 python3.12 python3.11; do \
+	$$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$python && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 DEMO_VENV := $(VENV)-demo
@@ -10,7 +12,7 @@ unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo service test test-slow test-all test-pairs coverage test-versions test-matrix test-citus chaos mutants lint format types schema docs docs-serve generate sync bench bench-release bench-fleet check migrate revision lock clean
+.PHONY: help install demo service test test-slow test-all test-pairs coverage test-versions test-matrix test-citus test-windows chaos mutants lint format types schema docs docs-serve generate sync bench bench-release bench-fleet check migrate revision lock clean
 
 help: ## List the available targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-13s %s\n", $$1, $$2}'
@@ -81,6 +83,9 @@ test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 18, w
 test-citus: install ## Run the Citus tests on a temporary cluster with two workers, or on the cluster at CITUS_URL
 	$(BIN)/python -m tools.test_citus $(T)
 
+test-windows: install ## Run the client's tests with Windows Python under Wine
+	$(BIN)/python -m tools.test_windows $(T)
+
 chaos: install ## Inject server and session faults under load (default: 600 seconds): make chaos SECONDS=3600
 	CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest --capture=no --show-capture=no tests/chaos
 
@@ -97,8 +102,10 @@ format: install ## Format the code and apply automatic lint fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-types: install ## Run the type checkers (mypy and pyright)
+types: install ## Run the type checkers (mypy and pyright), and mypy for macOS and Windows
 	$(BIN)/mypy
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin mesh_storage
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 mesh_storage
 	$(BIN)/pyright
 
 check: lint types schema docs test test-slow ## Run all checks required for a change

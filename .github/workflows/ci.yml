@@ -1,4 +1,4 @@
-# Each job calls Make targets, so you can reproduce a failure in a checkout.
+# Each job calls Make targets, so you can reproduce a failure in a checkout. For the Windows job, use make test-windows.
 name: CI
 
 on:
@@ -51,6 +51,47 @@ jobs:
           python: ${{ matrix.python }}
       # The runner's conda installs the PostgreSQL version if it is missing.
       - run: make test-pairs PAIRS=${{ matrix.python }}:${{ matrix.postgresql }}
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: make demo
+      - run: make test
+      - name: Run the slow tests of the bundled server
+        run: make test T=tests/embedded
+
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 45
+    env:
+      # The runner image has a stopped PostgreSQL service with this account, and names its directories in variables.
+      MESH_STORAGE_TEST_URL: postgresql://postgres:root@127.0.0.1:5432/postgres
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Start PostgreSQL
+        run: |
+          Add-Content "$env:PGDATA\postgresql.conf" "listen_addresses = '127.0.0.1'", "max_connections = 300"
+          Get-Service postgresql* | Set-Service -StartupType Manual -Status Running
+          & "$env:PGBIN\pg_isready" --host 127.0.0.1 --timeout 60
+          Add-Content $env:GITHUB_PATH $env:PGBIN
+      - run: pip install -e ".[binary,async,testing,otel,xlsx,graphml,completion]" -r tools/windows-requirements.txt
+      - name: Run the client's tests
+        # The image also sets these variables, which would supply credentials that the tests leave out on purpose.
+        run: |
+          Remove-Item Env:PGUSER, Env:PGPASSWORD -ErrorAction Ignore
+          python -m tools.test_windows
 
   weekly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

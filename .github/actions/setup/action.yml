@@ -1,5 +1,5 @@
 name: Set up
-description: Install Python, PgBouncer and the development environment. The runner image provides Chromium.
+description: Install Python, PgBouncer and the development environment. The Linux runner image provides Chromium.
 inputs:
   python:
     description: The Python version.
@@ -12,7 +12,11 @@ runs:
         python-version: ${{ inputs.python }}
         cache: pip
         cache-dependency-path: requirements.lock
-    - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
+    - if: runner.os == 'Linux'
+      run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
+      shell: bash
+    - if: runner.os == 'macOS'
+      run: brew install pgbouncer
       shell: bash
     - run: make install
       shell: bash
