@@ -31,6 +31,7 @@ from mesh_storage.schema.migrations import compatibility, frozen_sql, runner
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import require_session
 from mesh_storage.tables import validation
 from mesh_storage.util.redaction import as_secret
@@ -49,7 +50,7 @@ _PARALLEL = """
 
 
 def restore(
-    server: Server | str,
+    server: Server | Settings | str,
     path: str | os.PathLike[str],
     *,
     overwrite: bool = False,
@@ -67,7 +68,7 @@ def restore(
     the backup has row-level security, the upgrade runs in the restore transaction. Otherwise, it follows the commit.
 
     Args:
-        server: The URL of the target database, or its open server.
+        server: The URL or `Settings` of the target database, or its open server.
         path: The backup directory.
         overwrite: If True, replace the rows in existing tables. If False, the tables must be missing or empty.
         jobs: The number of server processes that build each index. Each process gets 64 MB of memory.

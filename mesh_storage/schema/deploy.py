@@ -19,6 +19,7 @@ from mesh_storage.postgres.transaction.options import BEGIN_READ_ONLY
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
+from mesh_storage.settings import Settings
 from mesh_storage.sharding.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
 from mesh_storage.sync.bootstrap import check_session, opened, require_session
 from mesh_storage.sync.postgres import engine
@@ -179,7 +180,7 @@ def alembic_config(connect: dict[str, object] | None = None) -> Config:
     return config
 
 
-def upgrade(url: str | None = None, revision: str = "head") -> None:
+def upgrade(url: str | Settings | None = None, revision: str = "head") -> None:
     """Upgrade the library's schema from Python, like `mesh-storage upgrade`.
 
     If `url` is omitted, the settings are read from the environment. Many processes and threads can call this function

@@ -12,6 +12,7 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility
 from mesh_storage.schema.sql_helpers import Driver, translated, value
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.sync.postgres import engine
 from mesh_storage.util.redaction import as_secret
@@ -20,7 +21,7 @@ BASE = "base"
 """Alembic's name for the state before the first revision."""
 
 
-def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -> None:
+def downgrade(revision: str, url: str | Settings | None = None, *, discard: bool = False) -> None:
     """Downgrade the schema to an earlier revision, such as the head revision of the previous release.
 
     All rows that the target revision can store are kept. The function first checks whether the database contains data
@@ -31,7 +32,7 @@ def downgrade(revision: str, url: str | None = None, *, discard: bool = False) -
     Args:
         revision: The target revision. `base` reverts all revisions, which drops the tables unless they were adopted
             from an existing database.
-        url: The database URL.
+        url: The URL or `Settings` of the database.
         discard: If True, downgrade even if this deletes data that the target revision cannot store.
 
     Raises:

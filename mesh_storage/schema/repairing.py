@@ -16,6 +16,7 @@ from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.sql_helpers import execute, quoted, translated, value
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.util.redaction import as_secret
 
@@ -70,7 +71,7 @@ BROKEN = f"""
 """An SQL expression that lists missing or disabled objects. It reads only the catalogs, so any role can evaluate it."""
 
 
-def repair(url: str | None = None) -> tuple[str, ...]:
+def repair(url: str | Settings | None = None) -> tuple[str, ...]:
     """Repair sequences, triggers and watch cursors after rows were loaded by any means other than `restore`.
 
     The sequences for row versions, fencing tokens and delivery order are advanced past every value used so far. Missing

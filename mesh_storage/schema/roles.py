@@ -15,6 +15,7 @@ from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.privileges.diff import Relations, Role
 from mesh_storage.schema.sql_helpers import Driver, execute, translated
 from mesh_storage.schema.table_lookup import locate
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.sync.postgres import engine
 from mesh_storage.util.redaction import as_secret
@@ -27,7 +28,7 @@ _RESERVED_ROLE_NAMES = ("public", "none")
 
 
 def grants(
-    url: str | None = None,
+    url: str | Settings | None = None,
     *,
     service: str | None = None,
     reader: str | None = None,
@@ -47,7 +48,7 @@ def grants(
     Connect as the table owner. If `url` is omitted, the settings are read from the environment.
 
     Args:
-        url: The database URL.
+        url: The URL or `Settings` of the database.
         service: The name of the role that the service connects as.
         reader: The name of a read-only role.
         maintainer: The name of the role that runs `maintain`. Defaults to the service role.

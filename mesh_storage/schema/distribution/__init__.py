@@ -17,6 +17,7 @@ from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Ca
 from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import Driver, column, execute, literals, numbers, translated, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
+from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened, require_session
 from mesh_storage.util.redaction import as_secret
 
@@ -69,7 +70,7 @@ class Distribution:
         return tuple(statement for step in self.steps for statement in step)
 
 
-def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
+def distribute(url: str | Settings | None = None, *, apply: bool = True) -> Distribution:
     """Shard the message, delivery and node state tables across the Citus workers.
 
     The work is done in steps while other sessions keep running. Completed steps are skipped, so after a failure you can
@@ -80,7 +81,7 @@ def distribute(url: str | None = None, *, apply: bool = True) -> Distribution:
     to five minutes.
 
     Args:
-        url: The database URL.
+        url: The URL or `Settings` of the database.
         apply: If False, only return the plan, without changing the database.
 
     Returns:
