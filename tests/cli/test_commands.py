@@ -23,8 +23,10 @@ from mesh_storage.pickle_compat import FORMER_PACKAGE
 from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.testing import Databases
+from mesh_storage.util import platforms
 from tests.cli.conftest import SECRET, Call
 from tests.support.helpers import Raw
+from tests.support.platforms import IS_POSIX, needs_posix
 from tests.support.processes import ROOT, changes_are_over, eventually
 
 NOWHERE = f"postgresql://somebody:{SECRET}@127.0.0.1:1/nowhere"
@@ -141,6 +143,7 @@ def test_schema_command_reports_current_outdated_or_newer_revision(
 
 
 @pytest.mark.parametrize("command", [["health"], ["health", "--json"], ["schema"], ["backup", "backup"], ["psql"]])
+@needs_posix("the bundled server")
 def test_commands_fail_instead_of_creating_missing_embedded_database(
     command: list[str], tmp_path: Path, call: Call
 ) -> None:
@@ -235,6 +238,7 @@ def test_cli_help_does_not_import_heavy_dependencies(arguments: list[str]) -> No
     assert not modules & {"alembic", "asyncio", "psycopg", "pydantic", "shtab", "sqlalchemy"}
 
 
+@needs_posix("bash")
 def test_bash_completion_suggests_commands_options_and_paths(call: Call, tmp_path: Path) -> None:
     (tmp_path / "script").write_text(call("completion", "bash")[1])
     (tmp_path / "backup-monday").mkdir()
@@ -270,13 +274,14 @@ def test_cli_error_names_missing_optional_dependency(
     monkeypatch.setattr("mesh_storage.backup.client_tools._found", lambda **_: iter(()))
     status, _, err = call("backup", tmp_path / "backup", "--url", url)
     assert status == 5
-    assert "install postgresql-client-" in err
+    assert f"install {platforms.CLIENT_TOOLS_PACKAGE.partition('{')[0]}" in err
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("moment", ["it has begun", "it waits for the lock"])
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+@needs_posix("sending SIGTERM and SIGINT to a process")
 def test_backup_command_removes_partial_files_on_sigterm_or_sigint(
     admin: Raw, tmp_path: Path, moment: str, number: signal.Signals, status: int
 ) -> None:
@@ -302,7 +307,8 @@ def test_backup_command_removes_partial_files_on_sigterm_or_sigint(
 @pytest.mark.slow
 def test_backup_and_restore_commands_round_trip_data(url: str, bare: str, call: Call, tmp_path: Path) -> None:
     store(url, 10)
-    status, facts, err = call("backup", tmp_path / "backup", "--jobs", 2, "--verify", "--json")
+    verify = ["--verify"] if IS_POSIX else []  # Verification needs the bundled server.
+    status, facts, err = call("backup", tmp_path / "backup", "--jobs", 2, *verify, "--json")
     assert (status, facts["rows"]["mesh_messages"], facts["revision"], err) == (0, 10, schema.head(), "")
     status, out, err = call("restore", tmp_path / "backup", "--url", bare, "--jobs", 2)
     assert (status, out.split(":")[0], err) == (0, "restored", "")
@@ -333,6 +339,7 @@ def test_maintain_command_deletes_expired_entries_and_old_rows(url: str, admin: 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unmeasured")
+@needs_posix("SIGTERM")
 def test_periodic_maintain_survives_lock_timeout_and_lost_connection(url: str, admin: Raw) -> None:
     with subprocess.Popen(
         [*PROGRAM, "maintain", "--every", "0.05"],
@@ -354,6 +361,7 @@ def test_periodic_maintain_survives_lock_timeout_and_lost_connection(url: str, a
         assert process.wait(10) == 143
 
 
+@needs_posix("a pseudo-terminal")
 def test_cli_shows_progress_bar_only_on_terminal(
     mesh_storage_url: str, call: Call, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -373,7 +381,7 @@ def test_cli_shows_progress_bar_only_on_terminal(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bundled", [True, False])
+@pytest.mark.parametrize("bundled", [pytest.param(True, marks=needs_posix("the bundled server")), False])
 def test_psql_command_connects_to_configured_database(
     bundled: bool, mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

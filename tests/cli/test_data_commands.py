@@ -14,6 +14,7 @@ from mesh_storage.cli import Exit
 from tests.cli.conftest import SECRET, Call
 from tests.support import reusable_database
 from tests.support.helpers import message
+from tests.support.platforms import needs_posix
 
 mesh_storage_url = reusable_database.mesh_storage_url
 
@@ -217,6 +218,7 @@ def test_import_and_export_print_counts_warnings_and_problems(call: Call, tmp_pa
     assert "line 2, column port" in call("import", path)[2]
 
 
+@needs_posix("the bundled server")
 def test_reading_command_does_not_create_a_bundled_database(call: Call, tmp_path: Path) -> None:
     status, _, _ = call("nodes", "list", "--url", f"embedded:{tmp_path}/new")
     assert (status, (tmp_path / "new").exists()) == (Exit.UNAVAILABLE, False)

@@ -26,8 +26,11 @@ from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.testing import Databases
 from tests.support import sync_api
 from tests.support.both_apis import Open, opener
+from tests.support.platforms import needs_linux
 from tests.support.processes import eventually
 from tests.support.repository_calls import METHODS, REPOSITORIES, Cost, Work, fill, message
+
+pytestmark = needs_linux("psycopg's protocol trace")
 
 # Shared fixtures
 mesh_storage = sync_api.mesh_storage

@@ -23,6 +23,7 @@ from mesh_storage.models import Base, table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases, NodeFactory
 from tests.schema import legacy
+from tests.support.platforms import IS_POSIX
 from tests.support.processes import ROOT
 from tests.support.schema_helpers import check, downgrade, execute, new_role, rows, run_alembic, server
 
@@ -95,6 +96,8 @@ OURS, THEIRS = (f"SELECT version_num FROM {name} ORDER BY 1" for name in ("mesh_
 
 def run(service: Path, url: str, script: str) -> str:
     """Run a shell script in the application's directory, and return its output."""
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: bash")
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", f"exec 2>&1; {script}"],

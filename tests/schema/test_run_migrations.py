@@ -31,6 +31,7 @@ from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import lock_timeouts
 from mesh_storage.testing import Databases, NodeFactory
 from tests.schema.alembic_environment import Environment
+from tests.support.platforms import needs_posix
 from tests.support.processes import eventually
 from tests.support.schema_helpers import execute, preset, rows
 
@@ -218,6 +219,7 @@ def test_run_migrations_ignores_database_level_setting_defaults(
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
+@needs_posix("the bundled server")
 def test_run_migrations_works_with_embedded_and_memory_urls(tmp_path: Path, environment: Environment) -> None:
     url = f"embedded:{tmp_path / 'database'}"
     environment.upgrade("memory:")

@@ -13,6 +13,7 @@ from sqlalchemy import Column, Table, Text, make_url
 from mesh_storage import ConfigurationError
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.helpers import refused
+from tests.support.platforms import needs_posix
 from tests.support.schema_helpers import execute, rows
 
 
@@ -64,6 +65,7 @@ def test_invalid_url_is_rejected_without_its_password(tmp_path: Path, url: Any) 
 
 
 @pytest.mark.slow
+@needs_posix("the bundled server")
 def test_default_database_causes_a_warning_on_every_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     environment = Environment(tmp_path)
     for _ in range(2):

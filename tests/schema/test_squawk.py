@@ -15,6 +15,9 @@ from alembic import command
 from alembic.script import ScriptDirectory
 
 from mesh_storage import schema
+from tests.support.platforms import needs_posix
+
+pytestmark = needs_posix("squawk")
 
 SQUAWK = Path(sys.executable).with_name("squawk")
 SCRIPTS = ScriptDirectory(str(schema.script_location()))
