@@ -26,7 +26,7 @@ from mesh_storage.testing import Databases
 from mesh_storage.util import platforms
 from tests.cli.conftest import SECRET, Call
 from tests.support.helpers import Raw
-from tests.support.platforms import IS_POSIX, needs_posix
+from tests.support.platforms import CAN_VERIFY, needs_posix
 from tests.support.processes import ROOT, changes_are_over, eventually
 
 NOWHERE = f"postgresql://somebody:{SECRET}@127.0.0.1:1/nowhere"
@@ -307,7 +307,7 @@ def test_backup_command_removes_partial_files_on_sigterm_or_sigint(
 @pytest.mark.slow
 def test_backup_and_restore_commands_round_trip_data(url: str, bare: str, call: Call, tmp_path: Path) -> None:
     store(url, 10)
-    verify = ["--verify"] if IS_POSIX else []  # Verification needs the bundled server.
+    verify = ["--verify"] if CAN_VERIFY else []
     status, facts, err = call("backup", tmp_path / "backup", "--jobs", 2, *verify, "--json")
     assert (status, facts["rows"]["mesh_messages"], facts["revision"], err) == (0, 10, schema.head(), "")
     status, out, err = call("restore", tmp_path / "backup", "--url", bare, "--jobs", 2)

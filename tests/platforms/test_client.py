@@ -17,6 +17,7 @@ from sqlalchemy import text
 
 from mesh_storage import (
     ConfigurationError,
+    Manifest,
     MeshStorage,
     Message,
     StorageTimeoutError,
@@ -170,4 +171,4 @@ def test_bundled_server_is_rejected_with_the_remedy(url):
 def test_verified_backup_is_kept_although_it_cannot_be_verified(mesh_storage, tmp_path):
     with pytest.raises(ConfigurationError, match="the backup is complete"):
         mesh_storage.backup(tmp_path / "backup", verify=True)
-    assert backup.Manifest.read(tmp_path / "backup.unverified").files
+    assert Manifest.read(tmp_path / "backup.unverified").files

@@ -24,6 +24,7 @@ from mesh_storage import (
 )
 from mesh_storage.testing import Databases
 from tests.support.app_migrations import migrate, written
+from tests.support.platforms import CAN_VERIFY
 from tests.support.schema_helpers import as_user, changed, cursor_of, downgrade, execute, new_role, rows, server
 
 AS_REPLICA = "SET session_replication_role = replica"
@@ -372,7 +373,7 @@ def test_watch_triggers_survive_backup_and_restore(
 ) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)", "INSERT INTO sites VALUES (1)")
     watch(mesh_storage_url, "sites")
-    mesh_storage.backup(tmp_path / "backup", tables=["sites"], verify=True)
+    mesh_storage.backup(tmp_path / "backup", tables=["sites"], verify=CAN_VERIFY)
     with mesh_storage_databases.fresh(with_schema=False) as other:
         backup.restore(server(other), tmp_path / "backup")
         with MeshStorage.open(other) as storage:

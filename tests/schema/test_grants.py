@@ -26,6 +26,7 @@ from mesh_storage.backup import client_tools
 from mesh_storage.cli import Exit, main
 from mesh_storage.testing import MessageFactory
 from tests.schema.documented_roles import COMMAND, MIGRATOR, PRINTED, READER, SERVICE, As, adapted, grant, privileges
+from tests.support.platforms import CAN_VERIFY
 from tests.support.repository_calls import NODE, fill
 from tests.support.schema_helpers import Connection, downgrade, execute, new_role, server
 
@@ -52,7 +53,7 @@ def test_role_privileges_survive_downgrade_and_upgrade(log_in: As, tmp_path: Pat
     downgrade(log_in(MIGRATOR), "0001")
     schema.upgrade(log_in(MIGRATOR))
     use(log_in(SERVICE))
-    made = backup.backup(server(log_in(READER)), tmp_path / "backup", verify=True)
+    made = backup.backup(server(log_in(READER)), tmp_path / "backup", verify=CAN_VERIFY)
     assert "mesh_consensus_log_stale" in made.rows
 
 

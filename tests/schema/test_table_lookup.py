@@ -31,6 +31,7 @@ from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import runner
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.schema import legacy
+from tests.support.platforms import CAN_VERIFY
 from tests.support.schema_helpers import check, downgrade, execute, rows, run_alembic, server
 
 pytestmark = pytest.mark.slow
@@ -93,7 +94,7 @@ def test_storage_backup_and_restore_find_tables_later_in_search_path(mesh_storag
         assert storage.health().ok
         with storage.begin() as uow:
             uow.state.put("k", b"")
-        assert storage.backup(tmp_path / "backup", verify=True).namespace == "public"
+        assert storage.backup(tmp_path / "backup", verify=CAN_VERIFY).namespace == "public"
         with storage.begin() as uow:
             uow.state.delete("k")
         storage.restore(tmp_path / "backup", overwrite=True)
@@ -258,7 +259,7 @@ def test_library_supports_schema_names_with_special_characters(url: str, tmp_pat
     schema.upgrade(there)
     use(there)
     check(there)
-    backup.backup(server(there), tmp_path / "backup", verify=True)
+    backup.backup(server(there), tmp_path / "backup", verify=CAN_VERIFY)
     backup.restore(server(there), tmp_path / "backup", overwrite=True)
     with pytest.raises(ConfigurationError) as elsewhere:
         backup.restore(server(url), tmp_path / "backup")
@@ -325,7 +326,7 @@ def test_backup_and_restore_support_special_characters_in_object_names(
     execute_with(owned, [ANY, f"key {ANY}", f"index {ANY}"], OTHERS)
     schema.upgrade(owned)
     use(owned)
-    backup.backup(server(owned), tmp_path / "backup", verify=True)
+    backup.backup(server(owned), tmp_path / "backup", verify=CAN_VERIFY)
     backup.restore(server(owned), tmp_path / "backup", overwrite=True)
     caplog.clear()
     with caplog.at_level(logging.WARNING, "mesh_storage"):

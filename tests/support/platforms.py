@@ -10,6 +10,8 @@ import pytest
 IS_LINUX = sys.platform == "linux"
 IS_POSIX = os.name == "posix"
 IS_ROOT = IS_POSIX and os.geteuid() == 0
+CAN_VERIFY = IS_POSIX
+"""Whether backups can be verified, which needs the bundled server."""
 
 
 def needs_linux(reason: str) -> pytest.MarkDecorator:
