@@ -171,7 +171,7 @@ def environment_for(tools: ClientTools, connection: Driver, source: PasswordSour
         password = source.fetch({"host": info.host, "port": info.port, "user": info.user})
         environment["PGPASSWORD"] = Secret(platforms.text_for_program(password.encode()))
     if environment.get("PGSSLROOTCERT") == "system" and tools.major < _SYSTEM_ROOTS_SINCE:
-        if (certificates := ssl.get_default_verify_paths().cafile) is None:
+        if not (certificates := ssl.get_default_verify_paths().cafile):
             raise ConfigurationError(
                 f"pg_dump {tools.version} does not support sslrootcert=system; set sslrootcert to a file of root "
                 f"certificates, or install {platforms.CLIENT_TOOLS_PACKAGE.format(_SYSTEM_ROOTS_SINCE)}"

@@ -30,8 +30,6 @@ LIBPQ_SPLITS_WRITES = IS_WINDOWS
 POLLIN: int = getattr(select, "POLLIN", 1)
 POLLOUT: int = getattr(select, "POLLOUT", 4)
 
-register_at_fork: Callable[..., None] = getattr(os, "register_at_fork", lambda **_: None)
-
 monotonic_clock: Callable[[], float]
 """A clock that keeps running while the machine sleeps. `time.monotonic` does so only on Windows."""
 if sys.platform == "linux":
@@ -66,6 +64,12 @@ class _SelectPoll:
         except OSError:  # `poll` reports a closed socket as ready, so that libpq raises the error.
             return [*self._events.items()]
         return [(fileno, self._events[fileno]) for fileno in {*readable, *writable, *failed}]
+
+
+def register_at_fork(**hooks: Callable[[], object]) -> None:
+    """Call `os.register_at_fork`, unless the platform cannot fork."""
+    if register := getattr(os, "register_at_fork", None):
+        register(**hooks)
 
 
 def create_poll() -> Poll:

@@ -24,6 +24,7 @@ from mesh_storage.schema.migrations import runner
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.sync.postgres.engine import create_engine
 from tests.support.both_apis import Open
+from tests.support.platforms import needs_linux
 from tests.support.postgres_servers import unused_port
 from tests.support.processes import eventually, sockets
 from tests.support.tcp_proxy import Relay
@@ -173,6 +174,7 @@ def test_connect_starts_with_next_host_after_timed_out_attempt(door: Door, froze
 
 
 @pytest.mark.extended
+@needs_linux("the address 127.0.0.2")
 def test_connect_skips_unresponsive_address_of_multi_address_hostname(
     door: Door, through: Through, monkeypatch: pytest.MonkeyPatch
 ) -> None:

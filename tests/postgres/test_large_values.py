@@ -14,6 +14,7 @@ from mesh_storage import StorageTimeoutError
 from mesh_storage.postgres import large_sends
 from tests.conftest import frozen
 from tests.support.both_apis import opener
+from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT
 
 MIB = 2**20
@@ -105,6 +106,7 @@ def test_timeout_aborts_large_send_in_the_blocking_mode_that_windows_needs(stora
 
 
 @pytest.mark.extended
+@needs_linux("/proc and RLIMIT_AS")
 def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_url):
     command = [sys.executable, "-m", "tests.postgres.oversized_input", mesh_storage_url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

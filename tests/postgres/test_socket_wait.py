@@ -12,14 +12,14 @@ from typing import Any
 
 import psycopg
 import pytest
-import uvloop
 from psycopg.waiting import READY_W, WAIT_R, WAIT_RW, Ready, Wait
 
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.aio.postgres.socket_wait import AsyncSocketWaiter
 from tests.postgres.conftest import Admin, sessions
+from tests.support.both_apis import new_uvloop
 
-LOOPS = pytest.mark.parametrize("loop", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+LOOPS = pytest.mark.parametrize("loop", [None, new_uvloop], ids=["asyncio", "uvloop"])
 
 
 def read(fileno: int, number: int) -> Generator[Wait, Ready, bytes]:
@@ -106,7 +106,7 @@ def test_closing_socket_waiter_aborts_pending_wait(loop: Any) -> None:
 
 
 def open_files() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
+    return len(list(Path("/dev/fd").iterdir()))
 
 
 @LOOPS

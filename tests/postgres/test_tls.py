@@ -66,17 +66,20 @@ def tls_url(mesh_storage_url, tmp_path):
     context.load_cert_chain(tmp_path / "crt", tmp_path / "key")
     backend = f"{server['host']}/.s.PGSQL.{server.get('port', 5432)}"
 
+    stopping = threading.Event()
+
     def accept():
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=forward, args=(listener.accept()[0], context, backend), daemon=True).start()
+        while (client := listener.accept()[0]) and not stopping.is_set():
+            threading.Thread(target=forward, args=(client, context, backend), daemon=True).start()
+        client.close()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         acceptor = threading.Thread(target=accept)
         acceptor.start()
         address = f"{server['user']}@127.0.0.1:{listener.getsockname()[1]}/{server['dbname']}"
         yield f"postgresql://{address}?sslmode=require&gssencmode=disable"
-        listener.shutdown(socket.SHUT_RDWR)
+        stopping.set()
+        socket.create_connection(listener.getsockname()).close()  # On macOS, only a connection ends `accept`.
         acceptor.join()
 
 

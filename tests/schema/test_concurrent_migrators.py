@@ -27,12 +27,12 @@ from mesh_storage.schema.migrations import lock_timeouts, ops, runner
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, system_server
 from tests.schema import legacy
+from tests.support.platforms import needs_posix
 from tests.support.processes import eventually, start_alembic
 from tests.support.schema_helpers import acting_as, downgrade, execute, new_role, preset, rows, run_alembic, server
 
 pytestmark = pytest.mark.slow
 
-FORK = multiprocessing.get_context("fork")
 EVERY = int(os.environ.get("KILL_EVERY", "24"))
 """The number of statements between the points at which a migration is killed. `make test-all` uses 12."""
 INSERT = "INSERT INTO mesh_state (key, value) VALUES ('held', '')"
@@ -140,6 +140,7 @@ def run_until(url: str, statement: int, when: str, seen: Any) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("when", "first"), [("before", 1), ("after", 7)])
+@needs_posix("fork and SIGKILL")
 def test_upgrade_completes_after_previous_attempt_was_killed_at_any_statement(
     mesh_storage_databases: Databases, when: str, first: int
 ) -> None:
@@ -152,8 +153,9 @@ def test_upgrade_completes_after_previous_attempt_was_killed_at_any_statement(
             with psycopg.connect(url) as connection:
                 legacy.create(connection)
                 legacy.fill(connection)
-            before, seen = legacy.rows(url), FORK.Value("i", 0)
-            process = FORK.Process(target=run_until, args=[url, statement, when, seen])
+            fork = multiprocessing.get_context("fork")
+            before, seen = legacy.rows(url), fork.Value("i", 0)
+            process = fork.Process(target=run_until, args=[url, statement, when, seen])
             process.start()
             process.join(60)
             assert process.exitcode == (-signal.SIGKILL if statement else 0)
@@ -298,6 +300,7 @@ def ready_to_upgrade(url: str) -> Iterator[subprocess.Popen[str]]:
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("where", WAITS)
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+@needs_posix("sending SIGTERM and SIGINT to a process")
 def test_upgrade_command_exits_cleanly_on_sigterm_and_sigint(
     legacy_url: str, where: str, number: int, status: int
 ) -> None:

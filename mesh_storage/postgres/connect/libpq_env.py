@@ -22,7 +22,7 @@ _SET_BY_LIBRARY = ("PGTZ", "PGDATESTYLE")
 _NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
 """Environment variables that libpq applies regardless of the connection parameters (PostgreSQL manual, 34.15)."""
 # These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
-_NEEDED: tuple[str, ...] = (
+_NEEDED = (
     "PATH",
     "HOME",
     "USER",
@@ -35,7 +35,7 @@ _NEEDED: tuple[str, ...] = (
     "ICU_DATA",
     "LOCPATH",
 )
-_NEEDED += ("SYSTEMROOT", "APPDATA", "USERPROFILE", "TEMP", "TMP")  # These are their counterparts on Windows.
+_NEEDED_ON_WINDOWS = ("SYSTEMROOT", "APPDATA", "USERPROFILE", "TEMP", "TMP")
 NEEDED_KINDS = ("LC_", "LD_", "DYLD_", "SSL_CERT_", "OPENSSL_", "KRB5", "NSS_WRAPPER_")
 # These parameters cannot be disabled with an empty string, so they get explicit values. For an empty string, libpq
 # would either use that string as the value or read one of the user's files.
@@ -74,7 +74,8 @@ def overrides_environment(arguments: Mapping[str, Any], *, besides: Collection[s
 
 def for_programs() -> dict[str, str]:
     """Return the environment for PostgreSQL binaries, without application secrets or libpq variables."""
-    return {name: value for name, value in os.environ.items() if name in _NEEDED or name.startswith(NEEDED_KINDS)}
+    needed = (*_NEEDED, *_NEEDED_ON_WINDOWS)
+    return {name: value for name, value in os.environ.items() if name in needed or name.startswith(NEEDED_KINDS)}
 
 
 def ignored_variables(arguments: Mapping[str, Any]) -> tuple[str, ...]:
