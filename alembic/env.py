@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from logging.config import fileConfig
 from typing import Any
 
@@ -20,7 +20,7 @@ from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility, database_choice, legacy_preflight, runner
 from mesh_storage.schema.migrations.app_env import OFFLINE
-from mesh_storage.schema.migrations.caller_connection import atomic, connection_of
+from mesh_storage.schema.migrations.caller_connection import atomic, connection_of, query_value
 from mesh_storage.schema.privileges import api_roles, auto_grant
 from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied
 from mesh_storage.sync.bootstrap import require_session
@@ -231,13 +231,18 @@ def upgrade_locked(connection: sqlalchemy.Connection, after_revision: Callable[[
     context.run_migrations()
 
 
+def hiding_new_tables(connection: sqlalchemy.Connection) -> AbstractContextManager[object]:
+    """Return a transaction if autocommit mode would show a new table to API roles before it is closed to them."""
+    is_needed = is_autocommit(connection) and query_value(connection, f"SELECT {api_roles.MAY_EXIST}")
+    return atomic(connection) if is_needed else nullcontext()
+
+
 def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
     """Run the migrations on a connection supplied by a test or a restore.
 
     The caller must ensure that no other process is migrating the database.
     """
-    # In autocommit mode, a new table would be visible before it is closed to API roles.
-    with connection_of(bind) as connection, atomic(connection) if is_autocommit(connection) else nullcontext():
+    with connection_of(bind) as connection, hiding_new_tables(connection):
         in_transaction = connection.in_transaction()
         options = OPTIONS | {"connection": connection, "on_version_apply": (keep_releases, lambda **_: grant_new())}
         context.configure(in_callers_transaction=in_transaction, **options)

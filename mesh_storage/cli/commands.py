@@ -90,8 +90,6 @@ def _health(_options: argparse.Namespace, server: Server) -> Answer:
         "transactions_left": health.transactions_left,
         "broken": health.broken,
         "changed_collations": health.changed_collations,
-        "exposed_tables": health.exposed_tables,
-        "exposed_to": health.exposed_to,
         "advice": health.advice,
         "replicas": [_replica(replica) for replica in health.replicas],
         "error": None,

@@ -94,7 +94,7 @@ class Settings(_Checked):
     """The role to log in as."""
     password: SecretStr | None = None
     """The role's password. It never appears in logs, error messages or `repr()` output."""
-    password_provider: SkipJsonSchema[PasswordProvider | None] = Field(default=None, repr=False)
+    password_provider: SkipJsonSchema[PasswordProvider | None] = Field(default=None, repr=False, exclude=True)
     """A function that returns the password for each new connection, and overrides any other password. It runs in its
     own thread, and receives whichever of the arguments `host`, `port` and `user` it requires."""
     database: str | None = None

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextvars import Context, copy_context
 from functools import partial
-from threading import TIMEOUT_MAX
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakMethod
 
@@ -15,11 +15,14 @@ from sqlalchemy.orm import Session
 
 from mesh_storage.postgres.connect.multihost import in_thread
 from mesh_storage.util import clock
+from mesh_storage.util.platforms import LOCKS_IGNORE_SIGNALS
 
 P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+_SLICE_S = 0.1
 
 
 def current_caller() -> object:
@@ -71,12 +74,12 @@ def start_detached(work: Callable[[], None], clean_up: Callable[[], None]) -> No
 
 def wait_at_most(started: Future[Any], seconds: float) -> None:
     """Wait up to `seconds` for background work, which keeps running afterward."""
-    wait([started], _limited(seconds))
+    _wait_for_all([started], seconds)
 
 
 def shielded_result(started: Future[T]) -> T:
     """Wait for the result of background work."""
-    return started.result()
+    return result_within(started, None)
 
 
 def join_owned(_owner: object) -> None:
@@ -85,14 +88,17 @@ def join_owned(_owner: object) -> None:
 
 def join_all(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
     """Wait for all futures, and raise the first error unless the caller was interrupted."""
-    wait(started)
+    _wait_for_all(started, None)
     for future in () if is_interrupted else started:
         future.result()
 
 
 def result_within(future: Future[T], seconds: float | None) -> T:
     """Wait for the result of another thread's future, and raise `TimeoutError` after `seconds`."""
-    return future.result(_limited(seconds))
+    if LOCKS_IGNORE_SIGNALS:
+        _wait_for_all([future], seconds)
+        seconds = 0
+    return future.result(seconds)
 
 
 def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
@@ -102,12 +108,23 @@ def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
 
 def wait_for_event(event: threading.Event, timeout: float | None) -> bool:
     """Wait up to `timeout` seconds for an event, and return whether the event is set."""
-    return event.wait(_limited(timeout))
+    return _wait_in_slices(event.wait, timeout) if LOCKS_IGNORE_SIGNALS else event.wait(timeout)
 
 
-def _limited(seconds: float | None) -> float | None:
-    """Shorten a timeout to the platform's limit, which is 49 days on Windows."""
-    return None if seconds is None else min(seconds, TIMEOUT_MAX)
+def _wait_for_all(futures: Sequence[Future[Any]], seconds: float | None) -> None:
+    if LOCKS_IGNORE_SIGNALS:
+        _wait_in_slices(lambda part: not wait(futures, part).not_done, seconds)
+    else:
+        wait(futures, seconds)
+
+
+def _wait_in_slices(wait_up_to: Callable[[float], bool], seconds: float | None) -> bool:
+    """Repeat a short wait until it succeeds or the time is up, so that Python can handle signals in between."""
+    end = math.inf if seconds is None else clock.now() + seconds
+    while not wait_up_to(min(_SLICE_S, max(0.0, end - clock.now()))):
+        if clock.now() >= end:
+            return False
+    return True
 
 
 def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
@@ -139,7 +156,9 @@ class Wakeup:
 
     def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` seconds for the signal, and return whether it was sent."""
-        return self._lock.acquire(timeout=-1 if timeout is None else min(timeout, TIMEOUT_MAX))
+        if LOCKS_IGNORE_SIGNALS:
+            return _wait_in_slices(partial(self._lock.acquire, True), timeout)
+        return self._lock.acquire(timeout=-1 if timeout is None else timeout)
 
 
 class Alarms:
@@ -158,7 +177,10 @@ class Signal:
 
     def wait(self, _alarms: Alarms, until: float | None) -> None:
         """Wait for the signal, or until a `clock.now()` time."""
-        self._pending.acquire(timeout=-1 if until is None else min(max(0.0, until - clock.now()), TIMEOUT_MAX))
+        if LOCKS_IGNORE_SIGNALS:
+            _wait_in_slices(partial(self._pending.acquire, True), None if until is None else until - clock.now())
+        else:
+            self._pending.acquire(timeout=-1 if until is None else max(0.0, until - clock.now()))
 
     def give(self) -> None:
         """End the wait."""
@@ -192,7 +214,7 @@ class PeriodicTask:
     @staticmethod
     def _repeat(method: WeakMethod[Callable[[], float | None]], pause: float, stopped: threading.Event) -> None:
         delay: float | None = pause
-        while delay is not None and not stopped.wait(_limited(delay)):
+        while delay is not None and not wait_for_event(stopped, delay):
             call = method()
             delay = None if call is None else call()
             del call  # Drop the bound method, so that the thread does not keep the method's object alive.

@@ -24,6 +24,8 @@ CLIENT_TOOLS_PACKAGE = {
     "darwin": "postgresql@{} with Homebrew",
 }.get(sys.platform, "postgresql-client-{}")
 """What to install to get pg_dump of a given major version."""
+LOCKS_IGNORE_SIGNALS = IS_WINDOWS
+"""Whether Ctrl-C cannot interrupt a thread that waits for a lock. Such a wait is also limited to 49 days."""
 LIBPQ_SPLITS_WRITES = IS_WINDOWS
 """Whether a non-blocking libpq connection returns after each 64 KiB that it writes, even if the socket takes more."""
 

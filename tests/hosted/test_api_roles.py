@@ -17,6 +17,7 @@ from mesh_storage.testing import NodeFactory
 from tests.docs.conftest import ROOT, run
 from tests.support.postgres_servers import new_server
 from tests.support.schema_helpers import as_user, execute, rows, run_alembic
+from tools.archives import extract
 
 pytestmark = pytest.mark.slow
 
@@ -171,6 +172,12 @@ class TestNewObjectsAreClosed:
         upgrade_application(url, tmp_path)
         assert "alerts" in tables_of(url, "anon")
 
+    def test_service_gets_the_first_application_table_despite_the_secret_key_role(self, url, tmp_path):
+        schema.upgrade(url)
+        schema.grants(url, service="app", apply=True)
+        upgrade_application(url, tmp_path)
+        assert "alerts" in tables_of(url, "app", "INSERT")
+
     @pytest.mark.parametrize("mode", ["savepoint", "autocommit"])
     def test_callers_connection_closes_them(self, url, mode):
         options = {"isolation_level": "AUTOCOMMIT"} if mode == "autocommit" else {}
@@ -185,7 +192,7 @@ class TestNewObjectsAreClosed:
     @pytest.mark.parametrize("revision", ["0009", "0030"])
     def test_restore_of_earlier_release_closes_them(self, url, tmp_path, revision):
         with tarfile.open(ROOT / "tests" / "stored" / revision / "backup.tar.gz") as archive:
-            archive.extractall(tmp_path)  # noqa: S202 - a file of this repository
+            extract(archive, tmp_path)
         (manifest,) = tmp_path.rglob("manifest.json")
         backup.restore(url, manifest.parent)
         assert "alembic_version" not in tables_of(url, "anon")

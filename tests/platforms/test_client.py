@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import signal
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 
 import psycopg
 import pytest
@@ -28,6 +30,7 @@ from mesh_storage import (
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support.both_apis import opener
 from tests.support.helpers import END_OTHER_SESSIONS, node
+from tests.support.platforms import IS_POSIX
 from tests.support.postgres_servers import unused_port
 
 on_windows = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
@@ -88,6 +91,16 @@ def test_time_zone_variable_of_libpq_is_ignored(opens, mesh_storage_url, monkeyp
         assert uow.session.scalar(text("SHOW timezone")) == "UTC"
     with psycopg.connect(mesh_storage_url) as other:
         assert other.execute("SHOW timezone").fetchone() == ("Asia/Tokyo",)
+
+
+@pytest.mark.extended
+def test_ctrl_c_ends_a_long_poll(mesh_storage):
+    main = threading.main_thread().ident
+    interrupt = partial(signal.pthread_kill, main) if IS_POSIX else signal.raise_signal
+    threading.Timer(0.5, interrupt, [signal.SIGINT]).start()
+    with pytest.raises(KeyboardInterrupt):
+        mesh_storage.messages.claim("gw-1", wait=300)  # This is longer than the test may take.
+    assert mesh_storage.nodes.count() == 0
 
 
 def test_waits_of_a_year_are_accepted(mesh_storage):

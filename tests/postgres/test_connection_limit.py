@@ -95,8 +95,22 @@ def test_upgrade_gets_the_idle_connections_of_a_pool_that_hit_the_limit(opens, u
             with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2):
                 pass
         schema.upgrade(url)
-        assert eventually(lambda: connections(admin, url) == 0)
+        assert eventually(lambda: connections(admin, url) == 1)
         assert storage.nodes.count() == 0
+
+
+def test_idle_pool_keeps_one_connection_from_a_busier_client(opens, url, admin):
+    with opens(url) as storage, ExitStack() as other:
+        with ExitStack() as stack:
+            hold_all(stack, storage)
+            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2):
+                pass
+        assert eventually(lambda: connections(admin, url) == 1)
+        for _ in range(LIMIT - 1):
+            other.enter_context(psycopg.connect(url))
+        with storage.lease("leader", b"a", ttl=30) as lease:
+            assert lease.held
+            assert storage.health().ok
 
 
 def test_long_poll_and_lease_work_with_a_single_connection(opens, url, admin):

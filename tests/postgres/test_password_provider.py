@@ -175,6 +175,11 @@ def test_command_line_reads_a_changing_password_from_the_passfile(account, tmp_p
         assert done.returncode == 0
 
 
+def test_provider_is_left_out_of_serialized_settings():
+    settings = Settings(password_provider=partial(str, f"{TOKEN_START}1"))
+    assert TOKEN_START not in settings.model_dump_json() + repr(settings) + str(Settings.model_json_schema())
+
+
 def test_slow_provider_does_not_block_the_event_loop(account):
     async def count():
         loop = asyncio.get_running_loop()

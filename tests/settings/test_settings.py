@@ -70,7 +70,7 @@ SETTINGS: dict[str, tuple[object, object]] = {
 
 
 def test_data_covers_every_setting() -> None:
-    assert {*SETTINGS, "url", "password", "replica_url"} == set(Settings.model_fields)
+    assert {*SETTINGS, "url", "password", "password_provider", "replica_url"} == set(Settings.model_fields)
 
 
 @pytest.mark.parametrize("name", SETTINGS)

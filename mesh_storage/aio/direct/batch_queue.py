@@ -21,7 +21,6 @@ from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import Committed, UnavailableError
-from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.util.clock import now
 
@@ -234,4 +233,4 @@ class AsyncBatchQueue:
                 self.is_overloaded = not self._operation.drains_queue and is_overload(len(self._waiting), waited)
                 return
             del self._waiting[oldest]
-            oldest.finish(exhausted(pool.size, pool.timeout, None))
+            oldest.finish(pool.timeout_error(None))

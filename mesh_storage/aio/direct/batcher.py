@@ -18,7 +18,6 @@ from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.batching.methods import BatchedMethods
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
-from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -182,7 +181,7 @@ class AsyncBatcher:
     async def _fall_back(self, call: AsyncCall, separately: Separately) -> Any:
         remaining = math.inf if call.deadline is None else max(0.0, call.deadline - now())
         if not await self._fallbacks.acquire(min(self._pool.timeout, remaining)):
-            raise exhausted(self._pool.size, self._pool.timeout, remaining)
+            raise self._pool.timeout_error(remaining)
         try:
             return await separately(call, None)
         finally:

@@ -3,45 +3,62 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from mesh_storage.aio.concurrency import start, wait_for_event
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.util.clock import now
 
-_INTERVAL_S = 0.5
-"""Seconds between attempts to grow again, and between closing the idle connections."""
-_INTERVALS = 120
-"""The number of intervals after a refusal during which the pool keeps no idle connections."""
+_INTERVAL_S = 0.25
+"""Seconds between attempts to grow again, and between closing spare connections."""
+_INTERVALS = 240
+"""The number of intervals after a refusal during which the pool keeps no spare connections."""
 
 
 class AsyncConnectionLimit:
-    """Makes callers wait for a pool's existing connections, and leaves the unused ones to other clients."""
+    """Makes callers wait for a pool's existing connections, and leaves the unused ones to other clients.
 
-    def __init__(self, semaphore: AsyncFairSemaphore, discard_idle: Callable[[], Awaitable[None]]) -> None:
+    It withholds the slots for which the server has no connection. They return one at a time, because a full server
+    spends as much work on a refusal as on a login.
+    """
+
+    def __init__(self, semaphore: AsyncFairSemaphore, discard_spare: Callable[[], Awaitable[None]]) -> None:
         self._semaphore = semaphore
-        self._discard_idle = discard_idle
+        self._discard_spare = discard_spare
+        self._withheld = deque[None]()
+        self._grown_at = 0.0
         self._closed = asyncio.Event()
         self.refusal: MeshStorageError | None = None
         """The server's latest refusal, if it is recent."""
 
     def note_refusal(self, refusal: MeshStorageError, slots: int) -> None:
-        """Take over the pool slots for which the server has no connection, and release them after an interval."""
+        """Take over slots that the caller has acquired."""
+        self._withheld.extend([None] * slots)
         self.refusal = refusal
-        start(self._semaphore, self._recover, refusal, slots)
+        start(self._semaphore, self._recover, refusal)
+
+    def grow(self) -> None:
+        """Let the pool try one more connection."""
+        with suppress(IndexError):
+            self._withheld.pop()
+            self._semaphore.release()
 
     def close(self) -> None:
         self._closed.set()
 
-    async def _recover(self, refusal: MeshStorageError, slots: int) -> None:
-        try:
-            await wait_for_event(self._closed, _INTERVAL_S)
-        finally:
-            for _ in range(slots):
-                self._semaphore.release()
+    async def _recover(self, refusal: MeshStorageError) -> None:
         for _ in range(_INTERVALS):
-            await self._discard_idle()
-            if self.refusal is not refusal or await wait_for_event(self._closed, _INTERVAL_S):
+            if await wait_for_event(self._closed, _INTERVAL_S):
                 return
-        if self.refusal is refusal:
-            self.refusal = None
+            if now() - self._grown_at > _INTERVAL_S / 2:  # Simultaneous refusals count as one.
+                self._grown_at = now()
+                self.grow()
+                await self._discard_spare()
+            if self.refusal is not refusal:
+                return
+        self.refusal = None
+        for _ in range(len(self._withheld)):
+            self.grow()

@@ -128,6 +128,10 @@ class AsyncPool:
             self._silent = silent
         return self._silent
 
+    def timeout_error(self, timeout: float | None) -> MeshStorageError:
+        """Return the error for a call that got no connection within `pool_timeout`, or within its own timeout."""
+        return exhausted(self.size, self.timeout, timeout, self._limit.refusal if self.in_use < self.size else None)
+
     def check_caller(self) -> None:
         """Reset the process's pools after a fork that bypassed Python's hooks, and reject a foreign event loop."""
         if os.getpid() != Process.current.id:
@@ -189,8 +193,9 @@ class AsyncPool:
                     except UnavailableError as error:
                         if error.sqlstate != TOO_MANY_CONNECTIONS:
                             raise
-                        self._note_refusal(error, slots=has_slot)
+                        slots = int(has_slot)
                         has_slot = False
+                        self._note_refusal(error, slots)
                     if connection is None:
                         connecting = None
                         has_slot = await self._wait(waiting_since, options.timeout, until, is_first=True)
@@ -277,7 +282,7 @@ class AsyncPool:
         self._semaphore = AsyncFairSemaphore(self.size)
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
-        self._limit = AsyncConnectionLimit(self._semaphore, self._discard_idle)
+        self._limit = AsyncConnectionLimit(self._semaphore, self._discard_spare)
         self.commit_poller = AsyncCommitPoller()
         self.workers = self._create_monitor()
         self._loop: object = None
@@ -310,7 +315,7 @@ class AsyncPool:
                 return True
         if self.observer is not None:
             self.observer.timed_out()
-        raise exhausted(self.size, self.timeout, timeout, self._limit.refusal if self.in_use < self.size else None)
+        raise self.timeout_error(timeout)
 
     async def _idle_connection(self) -> AsyncServerConnection | None:
         """Return the most recently used idle connection that is still usable, if any."""
@@ -355,6 +360,7 @@ class AsyncPool:
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline)
         else:
+            self._limit.grow()
             if self.observer is not None:
                 self.observer.connected(now() - started)
             return connection
@@ -397,6 +403,12 @@ class AsyncPool:
                     self._semaphore.release()
             if self.closed or transaction.is_lost:
                 await self._discard_idle()
+
+    async def _discard_spare(self) -> None:
+        """Close all idle connections but the newest, without which a busier client could starve this one's leases."""
+        with suppress(IndexError):
+            while len(self._idle) > 1:
+                await self._idle.popleft().discard()
 
     async def _discard_idle(self) -> None:
         with suppress(IndexError):

@@ -48,7 +48,7 @@ def check_open(*, closed: bool) -> None:
 
 
 def exhausted(
-    size: int, pool_timeout: float, timeout: float | None, refusal: MeshStorageError | None = None
+    size: int, pool_timeout: float, timeout: float | None, refusal: MeshStorageError | None
 ) -> UnavailableError | StorageTimeoutError:
     """Return the error to raise when no pooled connection became available in time.
 

@@ -205,11 +205,13 @@ class _Race:
             return place
         if (key := tuple(source.arguments_for(place).values())) not in self._passwords:
             fetching = in_thread(partial(source.fetch, place), "mesh_storage password")
+            remaining = max(0.0, self._end - clock.now())
             try:  # Give up before the caller does, which would blame the server.
-                self._passwords[key] = fetching.result(max(0.0, self._end - clock.now() - _CHECK_INTERVAL_S))
+                self._passwords[key] = fetching.result(remaining - min(_CHECK_INTERVAL_S, remaining / 10))
             except TimeoutError:
                 raise UnavailableError(
-                    "password_provider did not return in time; let it cache the password, or raise connect_timeout"
+                    "password_provider did not return within connect_timeout or the call's timeout; let it cache the "
+                    "password, or raise the limit"
                 ) from None
         return {**place, "password": self._passwords[key]}
 

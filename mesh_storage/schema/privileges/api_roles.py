@@ -28,7 +28,8 @@ _IS_NAMED = f"""
         )
     )
 """
-# Supabase's `service_role` is left out, because only the project's secret key can become that role.
+SECRET_KEY_ROLE = "service_role"  # noqa: S105 - a role's name
+"""Supabase's role for the project's secret key. It is neither public, nor the role of a service."""
 API_ROLES = f"""
     WITH RECURSIVE api AS (
         SELECT oid, rolname FROM pg_roles
@@ -36,7 +37,7 @@ API_ROLES = f"""
         UNION
         SELECT granted.oid, granted.rolname FROM api
         JOIN pg_auth_members ON member = api.oid JOIN pg_roles AS granted ON granted.oid = roleid
-        WHERE NOT granted.rolsuper AND granted.rolname <> 'service_role'
+        WHERE NOT granted.rolsuper AND granted.rolname <> '{SECRET_KEY_ROLE}'
     )
     SELECT oid FROM api WHERE rolname <> 'authenticator' AND NOT ({_IS_NAMED})
 """

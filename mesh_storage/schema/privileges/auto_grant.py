@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.api_roles import API_ROLES
+from mesh_storage.schema.privileges.api_roles import API_ROLES, SECRET_KEY_ROLE
 from mesh_storage.schema.privileges.app_tables import AppRelations, schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
@@ -84,7 +84,7 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
     def look() -> tuple[AppRelations, dict[str, bool]]:
         existing = AppRelations.find(connection, names)
         roles: dict[str, bool] = dict(rows(connection, _ROLES_ON, [*(existing.tables or GO_TABLES)]))
-        if not existing.tables and sum(roles.values()) > 1:
+        if not existing.tables and sum(writes for role, writes in roles.items() if role != SECRET_KEY_ROLE) > 1:
             roles = {role: writes for role, writes in roles.items() if not writes}
         return existing, roles
 

@@ -16,7 +16,6 @@ from functools import partial
 
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import Committed, UnavailableError
-from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sync.concurrency import start_detached
 from mesh_storage.sync.direct.batch_sender import BatchSender
@@ -236,4 +235,4 @@ class BatchQueue:
                 self.is_overloaded = not self._operation.drains_queue and is_overload(len(self._waiting), waited)
                 return
             del self._waiting[oldest]
-            oldest.finish(exhausted(pool.size, pool.timeout, None))
+            oldest.finish(pool.timeout_error(None))

@@ -11,7 +11,6 @@ from typing import Any
 
 from mesh_storage.batching.methods import BatchedMethods
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
-from mesh_storage.postgres.connect.client_timeouts import exhausted
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -184,7 +183,7 @@ class Batcher:
     def _fall_back(self, call: Call, separately: Separately) -> Any:
         remaining = math.inf if call.deadline is None else max(0.0, call.deadline - now())
         if not self._fallbacks.acquire(min(self._pool.timeout, remaining)):
-            raise exhausted(self._pool.size, self._pool.timeout, remaining)
+            raise self._pool.timeout_error(remaining)
         try:
             return separately(call, None)
         finally:

@@ -130,6 +130,10 @@ class Pool:
             self._silent = silent
         return self._silent
 
+    def timeout_error(self, timeout: float | None) -> MeshStorageError:
+        """Return the error for a call that got no connection within `pool_timeout`, or within its own timeout."""
+        return exhausted(self.size, self.timeout, timeout, self._limit.refusal if self.in_use < self.size else None)
+
     def check_caller(self) -> None:
         """Reset the process's pools after a fork that bypassed Python's hooks, and reject a foreign event loop."""
         if os.getpid() != Process.current.id:
@@ -191,8 +195,9 @@ class Pool:
                     except UnavailableError as error:
                         if error.sqlstate != TOO_MANY_CONNECTIONS:
                             raise
-                        self._note_refusal(error, slots=has_slot)
+                        slots = int(has_slot)
                         has_slot = False
+                        self._note_refusal(error, slots)
                     if connection is None:
                         connecting = None
                         has_slot = self._wait(waiting_since, options.timeout, until, is_first=True)
@@ -279,7 +284,7 @@ class Pool:
         self._semaphore = FairSemaphore(self.size)
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
-        self._limit = ConnectionLimit(self._semaphore, self._discard_idle)
+        self._limit = ConnectionLimit(self._semaphore, self._discard_spare)
         self.commit_poller = CommitPoller()
         self.workers = self._create_monitor()
         self._loop: object = None
@@ -312,7 +317,7 @@ class Pool:
                 return True
         if self.observer is not None:
             self.observer.timed_out()
-        raise exhausted(self.size, self.timeout, timeout, self._limit.refusal if self.in_use < self.size else None)
+        raise self.timeout_error(timeout)
 
     def _idle_connection(self) -> ServerConnection | None:
         """Return the most recently used idle connection that is still usable, if any."""
@@ -357,6 +362,7 @@ class Pool:
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline)
         else:
+            self._limit.grow()
             if self.observer is not None:
                 self.observer.connected(now() - started)
             return connection
@@ -397,6 +403,12 @@ class Pool:
                     self._semaphore.release()
             if self.closed or transaction.is_lost:
                 self._discard_idle()
+
+    def _discard_spare(self) -> None:
+        """Close all idle connections but the newest, without which a busier client could starve this one's leases."""
+        with suppress(IndexError):
+            while len(self._idle) > 1:
+                self._idle.popleft().discard()
 
     def _discard_idle(self) -> None:
         with suppress(IndexError):
