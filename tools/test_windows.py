@@ -39,7 +39,7 @@ PROGRAMS = {
 
 
 def find_missing() -> list[str]:
-    """Return what this machine lacks to run Windows Python."""
+    """Return the missing prerequisites of Windows Python."""
     if (sys.platform, platform.machine()) != ("linux", "x86_64"):
         return ["Linux on x86_64, or Windows itself"]
     return [description for program, description in PROGRAMS.items() if shutil.which(program) is None]

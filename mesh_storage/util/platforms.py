@@ -23,7 +23,7 @@ CLIENT_TOOLS_PACKAGE = {
     "win32": "the command line tools of PostgreSQL {}, and add their directory to PATH",
     "darwin": "postgresql@{} with Homebrew",
 }.get(sys.platform, "postgresql-client-{}")
-"""What to install to get pg_dump of a given major version."""
+"""The package that provides pg_dump of a given major version."""
 LOCKS_IGNORE_SIGNALS = IS_WINDOWS
 """Whether Ctrl-C cannot interrupt a thread that waits for a lock. Such a wait is also limited to 49 days."""
 LIBPQ_SPLITS_WRITES = IS_WINDOWS

@@ -38,7 +38,7 @@ class Provider:
     admin_group: str
     service = "mesh_service"
     parameters = ""
-    """What the provider adds to the query of its URLs."""
+    """The query parameters that the provider adds to its URLs."""
     has_tokens = False
     """Whether passwords are long tokens that expire, and that clients send in plain text over TLS."""
     has_pooler = True

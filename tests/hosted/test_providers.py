@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 import shutil
 import subprocess
@@ -168,6 +169,14 @@ def test_neon_wakes_for_upgrade_and_for_open_storage(providers):
         storage.state.put("awake", b"yes")
         neon.suspend()
         assert storage.state.get("awake").value == b"yes"
+
+
+def test_backup_trusts_system_root_certificates_with_any_pg_dump(providers, tmp_path):
+    rds = providers(Rds)
+    url, replaced = re.subn("sslrootcert=[^&]+", "sslrootcert=system", command_url(rds, "mesh_reader"))
+    roots = str(rds.server.data / "server.crt")
+    status, output = run("mesh-storage", "--url", url, "backup", tmp_path / "backup", SSL_CERT_FILE=roots)
+    assert (replaced, status) == (1, 0), output
 
 
 def test_rds_refuses_connection_without_tls(providers):
