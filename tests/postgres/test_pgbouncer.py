@@ -90,7 +90,7 @@ def test_pgbouncer_rejects_connection_without_transaction_pooling_setting(
 ) -> None:
     with pgbouncer(mesh_storage_url, sessions=2, more=f"pool_mode = {mode}") as url:
         with (
-            pytest.raises(UnavailableError, match=r"unsupported startup parameter.* options"),
+            pytest.raises(ConfigurationError, match=r"transaction_pooling.*unsupported startup parameter.* options"),
             opens(url, transaction_pooling=False),
         ):
             pass
