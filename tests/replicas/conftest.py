@@ -19,6 +19,7 @@ from mesh_storage import MeshStorage, Settings, UnitOfWork, schema
 from tests.support.both_apis import opener
 from tests.support.helpers import logged
 from tests.support.postgres_servers import PostgresServer, Replication, execute, new_replication
+from tests.support.processes import join_completely
 
 PATIENCE_S = 30.0
 """Seconds to wait for a replica to catch up, with a margin for busy machines."""
@@ -91,7 +92,7 @@ def disturbed(standbys: list[PostgresServer], *, kill: bool = False) -> Generato
         yield
     finally:
         stopped.set()
-        thread.join()
+        join_completely(thread)
 
 
 def settings_for(servers: Replication, **given: Any) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import os
 import stat
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -76,6 +77,18 @@ def children(pid: int) -> list[int]:
     import psutil
 
     return [child.pid for child in psutil.Process(pid).children()]
+
+
+def join_completely(thread: threading.Thread) -> None:
+    """Wait until the operating system has ended a thread, so that it is safe to fork.
+
+    After `join` returns, OpenSSL still frees the thread's state under a global lock. A child that is forked at that
+    moment inherits the lock, and hangs in its first login.
+    """
+    import psutil
+
+    thread.join()
+    assert eventually(lambda: thread.native_id not in {running.id for running in psutil.Process().threads()})
 
 
 def has_ended(url: str, backend: int) -> bool:
