@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, get_args
 from unicodedata import category
 
 from pydantic import Field, SecretStr, ValidationError, ValidationInfo, ValidatorFunctionWrapHandler, field_validator
-from pydantic.json_schema import SkipJsonSchema
+from pydantic.json_schema import WithJsonSchema
 from pydantic_core import PydanticCustomError
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
@@ -30,6 +30,8 @@ _PORT_IN = re.compile(r"(?:^|,)(?:[^/@:,][^:,]*|\[[^],]*\]):[0-9]*(?:,|$)")
 """Matches a host with a port. IPv6 addresses and socket paths, which may also contain colons, do not match."""
 _UNEXPANDED = re.compile(r"\$\([A-Z_][A-Z0-9_]*\)")
 """Matches a `$(NAME)` reference that Kubernetes left unexpanded because the variable was not defined earlier."""
+_NOT_IN_JSON = WithJsonSchema({"type": "null"})
+"""The JSON schema of a function. Without it, `Settings.model_json_schema()` would fail."""
 
 
 class _Checked(BaseSettings):
@@ -94,7 +96,7 @@ class Settings(_Checked):
     """The role to log in as."""
     password: SecretStr | None = None
     """The role's password. It never appears in logs, error messages or `repr()` output."""
-    password_provider: SkipJsonSchema[PasswordProvider | None] = Field(default=None, repr=False, exclude=True)
+    password_provider: Annotated[PasswordProvider | None, _NOT_IN_JSON] = Field(default=None, repr=False, exclude=True)
     """A function that returns the password for each new connection, and overrides any other password. It runs in its
     own thread, and receives whichever of the arguments `host`, `port` and `user` it requires."""
     database: str | None = None

@@ -16,6 +16,7 @@ import psycopg
 import pytest
 
 from mesh_storage import schema
+from tests.support.platforms import needs_posix
 from tests.support.schema_helpers import rows
 
 pytestmark = pytest.mark.slow
@@ -87,6 +88,7 @@ class Writers:
                 self.written = sum(each.result() for each in running)
 
 
+@needs_posix("its time limits, which Wine exceeds")
 def test_migrations_block_concurrent_writers_for_less_than_one_second(url: str) -> None:
     """Run this test with `-rP` to see the measurements."""
     schema.upgrade(url, "0001")
