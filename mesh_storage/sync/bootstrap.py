@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import psycopg
 
-from mesh_storage.errors import ConfigurationError, UnavailableError
+from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.conninfo import (
     connect_arguments,
@@ -21,7 +21,6 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import split_scheme
 from mesh_storage.settings import Settings, env_vars, settings_of
 from mesh_storage.sync.postgres import engine
-from mesh_storage.util import platforms
 
 if TYPE_CHECKING:  # This module is imported on demand at run time.
     from mesh_storage.embedded.server import EmbeddedServer
@@ -73,7 +72,7 @@ def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
     """
     if not server.connect.get("options") or connection.execute(session_settings.OPTIONS_ARRIVED).fetchone() == (True,):
         return
-    with suppress(psycopg.OperationalError, UnavailableError), engine.connect(server.connect) as other:
+    with suppress(psycopg.OperationalError), engine.connect(server.connect) as other:
         # In session mode, the pooler may have no server connection left for this second client.
         other.response_timeout = _PROBE_TIMEOUT_S
         backends = [client.execute("SELECT pg_backend_pid()").fetchone() for client in (connection, other, connection)]
@@ -114,7 +113,6 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
     scheme, rest = ("embedded", "") if settings.url is None else split_scheme(settings.url.get_secret_value())
     if scheme not in ("memory", "embedded"):
         return None
-    platforms.check_bundled_server()
     from mesh_storage.embedded.server import EmbeddedServer, default_home
 
     if scheme == "memory":

@@ -17,16 +17,17 @@ from typing import IO, Protocol
 
 from mesh_storage.errors import ConfigurationError
 
-IS_WINDOWS = sys.platform == "win32"
-PROGRAM_SUFFIX = ".exe" if IS_WINDOWS else ""
+_IS_WINDOWS = sys.platform == "win32"
+HAS_BUNDLED_SERVER = not _IS_WINDOWS
+PROGRAM_SUFFIX = ".exe" if _IS_WINDOWS else ""
 CLIENT_TOOLS_PACKAGE = {
     "win32": "the command line tools of PostgreSQL {}, and add their directory to PATH",
     "darwin": "postgresql@{} with Homebrew",
 }.get(sys.platform, "postgresql-client-{}")
 """The package that provides pg_dump of a given major version."""
-LOCKS_IGNORE_SIGNALS = IS_WINDOWS
+LOCKS_IGNORE_SIGNALS = _IS_WINDOWS
 """Whether Ctrl-C cannot interrupt a thread that waits for a lock. Such a wait is also limited to 49 days."""
-LIBPQ_SPLITS_WRITES = IS_WINDOWS
+LIBPQ_SPLITS_WRITES = _IS_WINDOWS
 """Whether a non-blocking libpq connection returns after each 64 KiB that it writes, even if the socket takes more."""
 
 POLLIN: int = getattr(select, "POLLIN", 1)
@@ -92,7 +93,7 @@ def check_event_loop(loop: object) -> None:
 
 def check_bundled_server() -> None:
     """Raise `ConfigurationError` where the bundled server cannot run."""
-    if IS_WINDOWS:
+    if not HAS_BUNDLED_SERVER:
         raise ConfigurationError(
             "the bundled PostgreSQL (embedded:, memory:, or no URL) does not run on Windows; install PostgreSQL or "
             "start it in a container, and set MESH_STORAGE_URL (for the databases of tests, MESH_STORAGE_TEST_URL) "
@@ -103,7 +104,7 @@ def check_bundled_server() -> None:
 @functools.cache
 def environ_pointer() -> ctypes.c_void_p | None:
     """Return the C library's `environ` variable, or None on Windows, where `getenv` does not follow it."""
-    if IS_WINDOWS:
+    if _IS_WINDOWS:
         return None
     libc = ctypes.CDLL(None)
     if locate := getattr(libc, "_NSGetEnviron", None):  # macOS documents only this way for shared libraries.
@@ -128,12 +129,12 @@ def enlarge_pipe(pipe: IO[bytes], size: int) -> None:
 
 def is_broken_pipe(error: OSError) -> bool:
     """Return whether a write failed because the reader has closed the pipe."""
-    return isinstance(error, BrokenPipeError) or (IS_WINDOWS and error.errno == errno.EINVAL)
+    return isinstance(error, BrokenPipeError) or (_IS_WINDOWS and error.errno == errno.EINVAL)
 
 
 def sync_directory(path: Path) -> None:
     """Flush a directory's entries to disk. Windows cannot open a directory, and journals its entries anyway."""
-    if not IS_WINDOWS:
+    if not _IS_WINDOWS:
         directory = os.open(path, os.O_RDONLY)
         try:
             os.fsync(directory)

@@ -28,19 +28,14 @@ from mesh_storage import (
     topology,
 )
 from mesh_storage.aio import AsyncMeshStorage
-from tests.support.both_apis import opener
+from tests.postgres import conftest as postgres
 from tests.support.helpers import END_OTHER_SESSIONS, node
 from tests.support.platforms import IS_POSIX
 from tests.support.postgres_servers import unused_port
 
+opens = postgres.opens
 on_windows = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
 LINE_ENDINGS = "lf\n crlf\r\n cr\r ctrl-z\x1a Zürich 東京\r\n"
-
-
-@pytest.fixture(params=["sync", "asyncio"])
-def opens(request):
-    with opener(request.param) as given:
-        yield given
 
 
 @pytest.fixture

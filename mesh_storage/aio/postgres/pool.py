@@ -405,7 +405,7 @@ class AsyncPool:
                 await self._discard_idle()
 
     async def _discard_spare(self) -> None:
-        """Close all idle connections but the newest, without which a busier client could starve this one's leases."""
+        """Close all idle connections but one. If a busier client took its place, leases could not be renewed."""
         with suppress(IndexError):
             while len(self._idle) > 1:
                 await self._idle.popleft().discard()

@@ -66,7 +66,7 @@ _RESET = b"""
 class ServerConnection(DeadlineConnection):
     """A server connection that is reused by successive units of work."""
 
-    waits_at_limit = False  # The pool waits for one of its own connections instead.
+    waits_at_limit = False  # The pool waits for an existing connection instead.
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
