@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -17,8 +18,9 @@ from mesh_storage.batching.operation import (
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.messaging import receipts
 from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql.claim import read_delivery
-from mesh_storage.messaging.sql.combined_calls import ACK_EACH, CLAIM_EACH
+from mesh_storage.messaging.sql.ack import ACK_WITH_RESULTS
+from mesh_storage.messaging.sql.claim import claim_each, read_delivery
+from mesh_storage.messaging.sql.sharded import RECORD
 from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_lease, check_receiver
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.sharding import worker_calls
@@ -28,6 +30,7 @@ from mesh_storage.tables.pagination import MAX_ROWS
 
 _MAX_DELIVERIES = 100
 """A call for more deliveries gains nothing from a batch, and would delay the other calls."""
+CLAIM_EACH = claim_each(on_shard=False)
 
 
 class _Claim(Operation):
@@ -111,7 +114,7 @@ class _Ack(Operation):
         receivers, ids, tokens, results = map(list[Any], zip(*sorted(leases.values()), strict=True))
         contents = [] if results.count(None) == len(results) else results
         parameters = {"receiver": receivers, "message_id": ids, "token": tokens, "content": contents}
-        return BatchStatement(ACK_EACH, parameters, split, needs_transaction=True, follow_up=_unblock_keys)
+        return BatchStatement(ACK_WITH_RESULTS, parameters, split, needs_transaction=True, follow_up=_unblock_keys)
 
     def result(self, item: Row, row: Row) -> bool:  # noqa: ARG002 - the signature of `Operation`
         return True
@@ -125,7 +128,7 @@ class _Ack(Operation):
         batch = batch.on_worker(worker_calls.ACK, "receiver")
         if not batch.parameters["content"]:
             return batch
-        # The coordinator stores the results, and must commit them before the deliveries disappear.
+        # The function records no results, and they must commit together with the removal of their deliveries.
         return batch._replace(needs_transaction=True, follow_up=partial(_record_results, batch.parameters))
 
 
@@ -148,24 +151,15 @@ def _leases_of(claims: Row, receiver: object, result: bytes | None) -> dict[Row,
     return leases if len(leases) == len(claims) else {}
 
 
-def _unblock_keys(removed: list[Row]) -> tuple[Statement, Parameters] | None:
-    heads = sorted(settle_sql.heads(removed))
-    if not heads:
-        return None
-    receivers, keys, numbers = zip(*heads, strict=True)
-    return settle_sql.ADVANCE[settle_sql.SEVERAL_RECEIVERS], {
-        "receiver": [*receivers],
-        "key": [*keys],
-        "seq": [*numbers],
-    }
+def _unblock_keys(removed: list[Row]) -> Iterator[tuple[Statement, Parameters]]:
+    if heads := settle_sql.heads(removed):
+        yield settle_sql.ADVANCE[settle_sql.SEVERAL_RECEIVERS], sorted_columns(("receiver", "key", "seq"), heads)
 
 
-def _record_results(parameters: Parameters, removed: list[Row]) -> tuple[Statement, Parameters] | None:
-    names = ("receiver", "message_id", "token", "content")
+def _record_results(parameters: Parameters, removed: list[Row]) -> Iterator[tuple[Statement, Parameters]]:
     held = set(removed)
-    leases = zip(*(parameters[name] for name in names), strict=True)
-    results = [lease for lease in leases if lease[:2] in held and lease[3] is not None]
-    return (worker_calls.RECORD_RESULTS, sorted_columns(names, results)) if results else None
+    leases = zip(*(parameters[name] for name in ("receiver", "message_id", "token", "content")), strict=True)
+    return RECORD.bind((*lease[:3], "done", lease[3]) for lease in leases if lease[:2] in held and lease[3] is not None)
 
 
 _CLAIM = _Claim()

@@ -14,7 +14,7 @@ from mesh_storage.batching.operation import (
 )
 from mesh_storage.errors import ConflictError
 from mesh_storage.messaging.sql import store as store_sql
-from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, SEND_EACH, SEND_EACH_KEYED
+from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, send_each
 from mesh_storage.messaging.types import check_times
 from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import UndoLog, mark_written
@@ -82,8 +82,8 @@ def _encode(items: list[Item]) -> list[Row]:
 
 
 _STORE = _Insert("messages.store", store_sql.STORE_EACH)
-_SEND = _Insert("messages.send", SEND_EACH)
-_SEND_KEYED = _Insert("messages.send", SEND_EACH_KEYED, is_keyed=True)
+_SEND = _Insert("messages.send", send_each(keyed=False))
+_SEND_KEYED = _Insert("messages.send", send_each(keyed=True), is_keyed=True)
 
 
 def bind_store(message: object) -> Binding:

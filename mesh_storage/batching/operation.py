@@ -6,7 +6,7 @@ method itself. Errors and rare cases therefore have only one implementation.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from mesh_storage.errors import InvalidInputError
@@ -26,8 +26,8 @@ class BatchStatement(NamedTuple):
     """Returns one row per call, given the statement's rows. None means that the call must run separately."""
     needs_transaction: bool = False
     """Whether `split` may raise an error that must roll back the statement."""
-    follow_up: Callable[[list[Row]], tuple[Statement, Parameters] | None] | None = None
-    """Returns a second statement for the same transaction, if the rows call for one."""
+    follow_up: Callable[[list[Row]], Iterable[tuple[Statement, Parameters]]] = lambda _: ()
+    """Returns any further statements for the same transaction, given the statement's rows."""
     delivery_numbers: int = 0
     """How many values of the coordinator's delivery sequence a worker function needs as its parameter `numbers`."""
 

@@ -141,9 +141,9 @@ def check_delay(delay: object) -> timedelta:
     return timedelta(0) if delay is None else check_duration("delay", delay, CENTURY_S, shortest=0)
 
 
-def check_times(delay: object, expires: object) -> dict[str, timedelta]:
+def check_times(delay: object, expires: object) -> dict[str, timedelta | None]:
     """Validate `delay` and `expires`, and return them as statement parameters. The delay is capped at `expires`."""
     if expires is None:
-        return {"delay": check_delay(delay)}
+        return {"delay": check_delay(delay), "expires": None}
     lifetime = check_duration("expires", expires, CENTURY_S)
     return {"delay": min(check_delay(delay), lifetime), "expires": lifetime}

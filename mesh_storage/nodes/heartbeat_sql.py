@@ -8,8 +8,8 @@ from mesh_storage.models.column_types import clamp_timestamp_sql
 from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
+from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
-from mesh_storage.tables.values_insert import ValuesInsert
 
 NODE_STATES = KeyValueStatements(NodeState, ", lost_at = NULL")
 _COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)
@@ -24,7 +24,7 @@ MERGE = Statement(f"{_INSERT} VALUES (:key, :patch) {_MERGING}", patch="jsonb")
 MERGE_MANY = NODE_STATES.of_many(
     f"{_INSERT} SELECT input.key, input.value::jsonb FROM unnest(:key, :value) AS input (key, value) {_MERGING}"
 )
-MERGE_ROWS = ValuesInsert(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
+MERGE_ROWS = InsertTemplate(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
 """The variant of `MERGE_MANY` for a distributed database."""
 
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.

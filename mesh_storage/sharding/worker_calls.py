@@ -48,18 +48,5 @@ CLAIM = _call(
     largest="integer",
 )
 ACK = _call("mesh_worker_ack", wait_ms="integer", receiver="text[]", message_id="text[]", token="bigint[]")  # noqa: S106
-RECORD_RESULTS = Statement(
-    """
-    INSERT INTO mesh_outcomes (receiver, message_id, token, result, state, settled_at)
-    SELECT *, 'done', statement_timestamp() FROM unnest(:receiver, :message_id, :token, :content)
-        AS given (receiver, message_id, token, content)
-    ON CONFLICT (message_id, receiver) DO UPDATE SET
-        token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
-    """,
-    receiver="text[]",
-    message_id="text[]",
-    token="bigint[]",  # noqa: S106
-    content="bytea[]",
-)
 POLL = _call("mesh_worker_poll", writes=False, floor="timestamptz", receiver="text[]", limit="integer")
 """Returns no row if Citus could not delegate the call."""

@@ -17,8 +17,8 @@ from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.postgres.types.value_size import CallTooLargeError
 from mesh_storage.tables import validation
+from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.row_loader import Loader, M
-from mesh_storage.tables.values_insert import ValuesInsert
 
 # Use `clock_timestamp()`, because `now()` returns the transaction's start time. The call is wrapped in a subquery, so
 # that it is evaluated only once per statement. Citus also accepts the subquery form in an UPDATE.
@@ -87,7 +87,7 @@ class KeyValueStatements(TableStatements[M]):
             f"{insert} VALUES (:key, :value) {self._replacing} RETURNING {self._generated}", value=self._kind
         )
         self.put_many = self.of_many(f"{self.upsert_many} RETURNING {key}, {self._generated}")
-        self.put_rows = ValuesInsert(
+        self.put_rows = InsertTemplate(
             insert, f":key, CAST(:value AS {self._kind})", f"{self._replacing} RETURNING {key}, {self._generated}"
         )
         """The variant of `put_many` for a distributed table."""

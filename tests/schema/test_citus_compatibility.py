@@ -19,9 +19,10 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention_sql, schema
+from mesh_storage.batching.deliveries import CLAIM_EACH
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.messaging.sql import ack as ack_sql
 from mesh_storage.messaging.sql import claim as claim_sql
-from mesh_storage.messaging.sql import combined_calls
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
@@ -56,14 +57,14 @@ ONE_SERVER = (
         retention_sql.MESSAGES.single_server,
         heartbeat_sql.MARK_LOST.single_server,
     ),
-    *(claim_sql.CLAIM_OF_SEVERAL, settle_sql.ACK_ANY[SEVERAL_RECEIVERS], settle_sql.EXTEND_UNLOCKED[SEVERAL_RECEIVERS]),
+    *(claim_sql.CLAIM_OF_SEVERAL, ack_sql.ACK[SEVERAL_RECEIVERS], settle_sql.EXTEND_UNLOCKED[SEVERAL_RECEIVERS]),
     *(
         claim_sql.CLAIM_DELIVERABLE[SEVERAL_RECEIVERS],
         claim_sql.BURY_EXHAUSTED[SEVERAL_RECEIVERS],
         discard_sql.RELEASE[SEVERAL_RECEIVERS],
     ),
     *(discard_sql.DISCARD_EXPIRED[SEVERAL_RECEIVERS], discard_sql.DISCARD_ORPHANED[SEVERAL_RECEIVERS]),
-    *(combined_calls.CLAIM_EACH, combined_calls.ACK_EACH, delete_sql.WITHDRAW),
+    *(CLAIM_EACH, ack_sql.ACK_WITH_RESULTS, delete_sql.WITHDRAW),
     *(delete_sql.DELETE.single_server, delete_sql.DELETE_UNDELIVERED.single_server),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""
@@ -76,7 +77,7 @@ def plain(statement: Statement) -> str:
 def statements() -> list[str]:
     """Return the SQL of every library statement that uses a distributed table."""
     gc.unfreeze()  # Frozen objects, which include everything imported, are hidden from gc.get_objects().
-    found = {plain(each) for each in gc.get_objects() if isinstance(each, Statement)}
+    found = {plain(each) for each in gc.get_objects() if isinstance(each, Statement) and not each.is_callers}
     gc.collect()
     gc.freeze()
     return sorted(each for each in found if re.search(rf"\b(?:{TABLES})\b", each))

@@ -8,6 +8,9 @@ from typing import Any, Generic, TypeVar
 
 from mesh_storage.aio.postgres.shards import is_single_server
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories.citus_writer import AsyncCitusWriter
+from mesh_storage.aio.repositories.server_writer import AsyncServerWriter
+from mesh_storage.aio.repositories.writer import AsyncWriter
 from mesh_storage.errors import NotFoundError
 from mesh_storage.postgres.statement import Row, Statement, StatementVariants
 from mesh_storage.tables import validation
@@ -81,6 +84,17 @@ class AsyncRepository(Generic[M]):
         row = await self._transaction.fetch_one(statement, parameters)
         assert row is not None, "the statement always returns one row"
         return row[0]
+
+    @property
+    def _writer(self) -> AsyncWriter:
+        """The writer for the database as it was last seen, which costs no query."""
+        transaction = self._transaction
+        return AsyncCitusWriter(transaction) if transaction.pool.is_distributed else AsyncServerWriter(transaction)
+
+    async def _load_writer(self) -> AsyncWriter:
+        """Return the writer for a step that Citus would reject in its single-server form."""
+        await is_single_server(self._transaction)
+        return self._writer
 
     async def _is_single_server(self) -> bool:
         return await is_single_server(self._transaction)

@@ -14,6 +14,7 @@ from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
 from mesh_storage.messaging.sql import batches as batches_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql.ack import ACK_AND_ATTEMPT
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.types.timestamps import MAX_TIME
 from mesh_storage.sharding import worker_calls
@@ -93,7 +94,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         }
         # Lock the two deliveries in the same order as `cancel` and `delete`, which prevents a deadlock with them.
         next_first = (following.receiver, following.message.id) < (delivery.receiver, delivery.message.id)
-        (counts,) = await self._transaction.fetch_all(settle_sql.ACK_AND_ATTEMPT[several, next_first], parameters)
+        (counts,) = await self._transaction.fetch_all(ACK_AND_ATTEMPT[several, next_first], parameters)
         held, attempted = reversed(counts) if next_first else counts
         if not held:
             self._check_held([], [delivery])

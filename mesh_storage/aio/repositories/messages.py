@@ -11,18 +11,14 @@ from mesh_storage.aio.repositories.base import AsyncPaginator
 from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.model import EXPRESSIONS, AsyncRuntimeReader, Load
-from mesh_storage.aio.repositories.sharded_writes import AsyncShardedWriter
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConflictError,
-    InvalidInputError,
-    MeshStorageError,
     NotFoundError,
 )
 from mesh_storage.messaging.handler_call import CURRENT_CALL
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
-from mesh_storage.messaging.sql import sharded as sharded_sql
 from mesh_storage.messaging.sql import store as store_sql
 from mesh_storage.messaging.sql.claim import MESSAGES
 from mesh_storage.messaging.types import check_receiver, check_times
@@ -31,7 +27,6 @@ from mesh_storage.models.object_rollback import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
 from mesh_storage.postgres.statement import Parameters, Row, Statement
-from mesh_storage.sharding.shard_map import IS_DISTRIBUTED
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
@@ -141,7 +136,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             InvalidInputError: A value is invalid. The error names the field.
         """
         with self._transaction.without_autoflush([message]):
-            await self._store_by(store_sql.STORE, None, message)
+            await self._store(message, None)
         return message
 
     @idempotent
@@ -155,10 +150,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         columns = store_sql.in_order(store_sql.columns_of(messages))
         if not columns["id"]:
             return 0
-        if self._transaction.pool.is_distributed:
-            stored = len(await AsyncShardedWriter(self._transaction).store_many(columns))
-        else:
-            stored = int(await self._fetch_value(store_sql.STORE_MANY, **store_sql.arrays(columns)))
+        stored = await self._writer.store_many(columns)
         if stored < len(columns["id"]):
             visible = await self._check_same(columns)
             if len(visible) < len(columns["id"]) and await self._may_hide_messages():
@@ -207,20 +199,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         }
         if key is not None:
             parameters["key"] = validation.text("key", key, enqueue_sql.KEY_LENGTH)
-        keyed = key is not None
-        has_expiry = expires is not None
-        to_others = parameters["receivers"] != [attributes.get("to_node")]
-        if to_others and self._transaction.pool.is_distributed:
-            raise _other_receivers_error()
-        try:
-            with self._transaction.without_autoflush([message]):
-                send = enqueue_sql.SEND[keyed, to_others]
-                queue = enqueue_sql.QUEUE[keyed]
-                await self._store_by(send[has_expiry], queue[has_expiry], message, **parameters)
-        except MeshStorageError as error:
-            if to_others and error.sqlstate == enqueue_sql.NO_SUCH_KEY:
-                raise _other_receivers_error() from error
-            raise
+        with self._transaction.without_autoflush([message]):
+            await self._store(message, parameters)
         return message
 
     @idempotent
@@ -241,29 +221,17 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if not columns["id"]:
             return 0
         positions = {key: place for place, key in reversed(list(enumerate(unsorted["id"])))}
-        parameters = {"position": [positions[key] for key in columns["id"]], **check_times(delay, expires)}
-        has_expiry = expires is not None
-        send = enqueue_sql.SEND_MANY[has_expiry]
-        queue = enqueue_sql.QUEUE_MANY[has_expiry]
-        writer = AsyncShardedWriter(self._transaction)
+        times = check_times(delay, expires)
         queued = 0
         # Another transaction may delete an existing message before this call has queued it. In that case, the next
         # iteration inserts the message again.
         for _ in range(3):
-            if self._transaction.pool.is_distributed:
-                queued += await writer.send_many(columns, positions, parameters)
-            else:
-                queued += int(await self._fetch_value(send, **store_sql.arrays(columns), **parameters))
+            queued += await self._writer.send_many(columns, positions, times)
             if queued == len(columns["id"]):
                 return queued
             stored = await self._check_same(columns)
             unqueued = [(row[store_sql.TO_NODE], row[0]) for row in stored if not row[store_sql.QUEUED]]
-            if not unqueued:
-                again = 0
-            elif self._transaction.pool.is_distributed:
-                again = await writer.send_many_stored(unqueued, positions, parameters)
-            else:
-                again = int(await self._fetch_value(queue, id=columns["id"], to_node=columns["to_node"], **parameters))
+            again = await self._writer.send_many_stored(unqueued, positions, times) if unqueued else 0
             queued += again
             if len(stored) == len(columns["id"]) and again == len(unqueued):
                 return queued
@@ -327,15 +295,14 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         The message, its results and its dead letters are kept. So are leased deliveries, which become due again unless
         they are acknowledged. To cancel those too, repeat the call while any delivery is `leased` or `due`.
         """
-        parameters = {"message_id": self._statements.check_key.one(message_id)}
+        message_id = self._statements.check_key.one(message_id)
         # The deliveries of another tenant's message are visible if only the messages have a policy.
         if await self._transaction.fetch_one(store_sql.CREATED_AT, {"id": message_id}) is None:
             return 0
-        if await self._is_single_server():
-            return await self._cancel_by(delete_sql.WITHDRAW, parameters)
+        writer = await self._load_writer()
         cancelled = 0
-        for (receiver,) in sorted(await self._transaction.fetch_all(delete_sql.WITHDRAWN_RECEIVERS, parameters)):
-            cancelled += await self._cancel_by(delete_sql.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver})
+        for statement, parameters in await writer.plan_withdrawal(message_id):
+            cancelled += await self._cancel_by(statement, parameters)
         return cancelled
 
     async def delete_many(self, ids: Iterable[str] | Criterion, *criteria: Criterion) -> int:
@@ -414,26 +381,19 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
 
         return AsyncPaginator(fetch, MESSAGES.load.many, place, (int, str), (int, str, str))
 
-    async def _store_by(
-        self, store: Statement, store_again: Statement | None, message: Message, **parameters: object
-    ) -> None:
-        """Insert a message by running the statement `store`.
-
-        If an identical message already exists but has not been queued, run the statement `store_again`. In a
-        distributed database, `AsyncShardedWriter` replaces the statements that queue the message.
-        """
+    async def _store(self, message: Message, sending: Parameters | None) -> None:
+        """Insert a message unless an identical one exists. With the options `sending`, also queue it once."""
         (attributes,) = MESSAGES.attributes("message", [message])
         values = {name: check.one(attributes.get(name)) for name, check in store_sql.CHECKS.items()}
         key = {"to_node": values["to_node"], "id": values["id"]}
-        queued = store_again is not None
-        is_sharded = queued and self._transaction.pool.is_distributed
+        queued = sending is not None
         # If the INSERT conflicts with an existing row, that row is read next. Another transaction may delete the row
         # before it is read, in which case the INSERT is retried.
         for _ in range(3):
-            if is_sharded:
-                row = await AsyncShardedWriter(self._transaction).send(values, parameters)
+            if sending is None:
+                row = await self._transaction.fetch_one(store_sql.STORE, values)
             else:
-                row = await self._transaction.fetch_one(store, {**values, **parameters})
+                row = await self._writer.send(values, sending)
             if row is None:
                 stored_row = await self._transaction.fetch_one(store_sql.SELECT_STORED, key)
                 if stored_row is None:
@@ -444,10 +404,10 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 if not store_sql.is_same(stored, values):
                     raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
                 queued = queued or stored_row[store_sql.QUEUED]
-                if store_again is None or stored_row[store_sql.QUEUED]:
+                if sending is None or stored_row[store_sql.QUEUED]:
                     row = (stored.timestamp, stored.created_at)
                 else:
-                    row = await self._queue_stored(store_again, key, parameters)
+                    row = await self._writer.send_stored(key, sending)
                     if row is None:  # Another transaction queued or deleted the message in the meantime.
                         continue
             timestamp, created_at, *under_another_key = row
@@ -464,16 +424,10 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             return
         raise await self._explain_unreadable(f"message {message.id!r}")
 
-    async def _queue_stored(self, queue: Statement, key: Parameters, parameters: Parameters) -> Row | None:
-        if self._transaction.pool.is_distributed:
-            return await AsyncShardedWriter(self._transaction).send_stored(key, parameters)
-        return await self._transaction.fetch_one(queue, {**key, **parameters})
-
     async def _is_taken_by_other_receiver(self, message_id: str) -> bool:
-        if self._transaction.pool.is_distributed:
+        if not await self._writer.has_unique_ids():
             return False
-        is_taken = await self._transaction.fetch_one(store_sql.CREATED_AT, {"id": message_id}) is not None
-        return is_taken and not await self._is_distributed()
+        return await self._transaction.fetch_one(store_sql.CREATED_AT, {"id": message_id}) is not None
 
     async def _explain_unreadable(self, subject: str) -> ConflictError:
         """Return the error for a message whose id is repeatedly taken by a row that cannot be read."""
@@ -489,11 +443,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         by_id = dict(zip(columns["id"], zip(*columns.values(), strict=True), strict=True))
         other_receivers: set[str] = set()
         same: list[Row] = []
-        if self._transaction.pool.is_distributed:
-            keys = {"id": list(by_id), "to_node": sorted(set(columns["to_node"]))}
-            rows = await self._transaction.fetch_all(sharded_sql.SELECT_DIGESTS, keys)
-        else:
-            rows = await self._transaction.fetch_all(store_sql.SELECT_MANY, {"id": list(by_id)})
+        rows = await self._writer.fetch_digests(columns)
         for row, stored in zip(rows, MESSAGES.load.many(rows), strict=True):
             values = dict(zip(store_sql.CHECKS, by_id[stored.id], strict=True))
             if stored.to_node != values["to_node"]:
@@ -503,7 +453,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             else:
                 raise self._transaction.fail(AlreadyExistsError(f"a different message with id {stored.id!r} exists"))
         other_receivers.difference_update(row[0] for row in same)
-        if other_receivers and not await self._is_distributed():
+        if other_receivers and await self._writer.has_unique_ids():
             raise self._transaction.fail(
                 AlreadyExistsError(f"a different message with id {min(other_receivers)!r} exists")
             )
@@ -558,18 +508,3 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         """Unblock the next delivery in each ordering group whose first delivery was removed."""
         if heads[0] is not None:
             await self._advance(list(zip(*heads, strict=True)))
-
-    async def _is_distributed(self) -> bool:
-        """Query whether the database is distributed.
-
-        A stale cached value could cause a valid message to be rejected.
-        """
-        return bool(await self._fetch_value(IS_DISTRIBUTED))
-
-
-def _other_receivers_error() -> InvalidInputError:
-    return InvalidInputError(
-        "in a distributed database, a message can be sent to its to_node only: send one message to each receiver",
-        field="receivers",
-        sqlstate=enqueue_sql.NO_SUCH_KEY,
-    )

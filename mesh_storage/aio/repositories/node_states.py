@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
-from mesh_storage.aio.repositories.sharded_writes import AsyncShardedWriter
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, NodeState
 from mesh_storage.nodes import heartbeat_sql as sql
@@ -42,10 +41,8 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
     @idempotent
     async def put_many(self, states: Mapping[str, JSON]) -> list[NodeState]:
         """Store the states of many nodes in one statement."""
-        if not self._transaction.pool.is_distributed:
-            return await self._put_many(states)
         arrays, stored = self._arrays(states)
-        rows = await AsyncShardedWriter(self._transaction).write_states(NODE_STATES.put_rows, arrays)
+        rows = await self._writer.put_states(arrays) if states else []
         return self._load_written(states, arrays["key"], stored, rows) if rows else []
 
     @autocommits
@@ -82,10 +79,7 @@ class AsyncNodeStateRepository(AsyncEntryRepository[NodeState]):
         arrays, _ = self._arrays({node_id: dict(patch) for node_id, patch in patches.items()})
         if not patches:
             return []
-        if self._transaction.pool.is_distributed:
-            rows = await AsyncShardedWriter(self._transaction).write_states(sql.MERGE_ROWS, arrays)
-        else:
-            rows = await self._transaction.fetch_all(sql.MERGE_MANY, arrays)
+        rows = await self._writer.merge_states(arrays)
         merged = {state.node_id: state for state in NODE_STATES.load.many(rows)}
         if len(merged) < len(patches):
             raise self._transaction.fail(_not_an_object(next(key for key in patches if key not in merged)))

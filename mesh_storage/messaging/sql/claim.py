@@ -63,29 +63,48 @@ def _is_deliverable(*, several: bool) -> str:
 
 
 # A lease token is the current time in microseconds, or the previous token plus 1 if that is larger. A delivery's token
-# therefore always increases, even across a restore or a failover. A delivery that has reached `max_attempts` is
-# dead-lettered instead of leased. All timestamps come from the SELECT, because Citus accepts only immutable functions
-# inside CASE and greatest() in an UPDATE. The message is joined on the receiver so that the statement stays within one
-# shard. If the receiver is not the message's `to_node`, the message is fetched separately by `MESSAGES_OF`. An expired
-# delivery keeps its `available_at`, so it gets no lease and any transaction can remove it.
+# therefore always increases, even across a restore or a failover. All timestamps come from `due`, because Citus accepts
+# only immutable functions inside CASE and greatest() in an UPDATE. An expired delivery keeps its `available_at`, so it
+# gets no lease and any transaction can remove it.
+def _lease_due(condition: str, returning: str, *, counted: str = "1", is_exhausted: str = "false") -> str:
+    """Return the UPDATE of every claim, which leases the deliveries that the CTE `due` has locked.
+
+    It adds `counted` to their attempts, and dead-letters a delivery instead if it `is_exhausted`.
+    """
+    return f"""
+        UPDATE mesh_deliveries AS d SET
+            state = CASE WHEN {is_exhausted} THEN 'dead' ELSE 'leased' END,
+            attempts = attempts + {counted},
+            token = greatest(token + 1, due.number),
+            available_at = CASE WHEN expires_at <= due.moment THEN available_at ELSE due.leased_until END,
+            reason = CASE WHEN {is_exhausted} THEN {_EXHAUSTED_REASON} END,
+            dead_at = CASE WHEN {is_exhausted} THEN due.moment END
+        FROM due WHERE {condition} AND d.message_id = due.message_id
+        RETURNING {DELIVERY_COLUMNS}, {returning}, due.due_at
+    """
+
+
+def _select_new_lease(clock: str, lease: str) -> str:
+    """Return the columns of `due` from which `_lease_due` takes the times and the token."""
+    return f"""
+        {clock} AS moment, {clock} + {lease} AS leased_until, (extract(epoch FROM {clock}) * 1000000)::bigint AS number
+    """
+
+
+# The message is joined on the receiver so that the statement stays within one shard. If the receiver is not the
+# message's `to_node`, the message is fetched separately by `MESSAGES_OF`.
 def _claim(due: str, *, several: bool) -> Statement:
     """Return the statement that claims the deliveries locked by the CTE `due` and selects their messages."""
     claimed_by, to_node = ("due.receiver", "d.receiver") if several else (":receiver", "CAST(:receiver AS text)")
+    claimed = _lease_due(
+        f"d.receiver = {claimed_by}",
+        "d.expires_at <= due.moment AS has_expired, due.has_lapsed",
+        counted="CASE WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted END",
+        is_exhausted=_IS_EXHAUSTED,
+    )
     return statement(
         f"""
-        WITH {due}, claimed AS (
-            UPDATE mesh_deliveries AS d SET
-                state = CASE WHEN {_IS_EXHAUSTED} THEN 'dead' ELSE 'leased' END,
-                attempts = attempts + CASE
-                    WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted
-                END,
-                token = greatest(token + 1, due.number),
-                available_at = CASE WHEN expires_at <= due.moment THEN available_at ELSE due.leased_until END,
-                reason = CASE WHEN {_IS_EXHAUSTED} THEN {_EXHAUSTED_REASON} END,
-                dead_at = CASE WHEN {_IS_EXHAUSTED} THEN due.moment END
-            FROM due WHERE d.receiver = {claimed_by} AND d.message_id = due.message_id
-            RETURNING {DELIVERY_COLUMNS}, d.expires_at <= due.moment AS has_expired, due.has_lapsed, due.due_at
-        )
+        WITH {due}, claimed AS ({claimed})
         SELECT {DELIVERY_COLUMNS}, {_CLAIMED_MESSAGE}, d.has_expired, d.has_lapsed, d.due_at
         FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed(to_node)} AND m.id = d.message_id
         ORDER BY d.due_at, d.seq
@@ -100,10 +119,7 @@ _COLUMNS = "message_id, available_at AS due_at, state = 'leased' AS has_lapsed"
 _CLAIMABLE = "state IN ('queued', 'leased')"
 _CLAIMABLE_OF_ALL = f"{STATE_OF_LISTS} IN ('queued', 'leased')"
 """The `_CLAIMABLE` condition, written to match the index that covers all receivers."""
-_NEW_LEASE = f"""
-    {CLOCK_TIMESTAMP} AS moment, {CLOCK_TIMESTAMP} + :lease AS leased_until,
-    (extract(epoch FROM {CLOCK_TIMESTAMP}) * 1000000)::bigint AS number
-"""
+_NEW_LEASE = _select_new_lease(CLOCK_TIMESTAMP, ":lease")
 
 
 # Deliveries are claimed in order of due time. If another transaction has claimed a delivery since the snapshot,
@@ -196,6 +212,43 @@ CLAIM_DELIVERABLE = {
     True: _claim_of_several(f"AND {_is_deliverable(several=True)}"),
 }
 """Variants of `CLAIM` that skip expired and orphaned deliveries. Use the key False in a distributed database."""
+
+
+def claim_each(*, on_shard: bool) -> Statement:
+    """Return the statement that leases the first `count` due deliveries of each of several distinct receivers.
+
+    If one of these deliveries is expired, orphaned, out of attempts or too large, nothing is leased for its receiver,
+    whose rows then contain only its name. On a shard, a message id is unique only together with its receiver.
+    """
+    claimed = _lease_due(
+        f"due.is_plain AND d.receiver = due.receiver AND {expecting_one('due.seq', 0)}",
+        ", ".join(f"due.{column.name}" for column in MESSAGES.stored),
+    )
+    return statement(
+        f"""
+        WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), due AS MATERIALIZED (
+            SELECT wanted.receiver, first.message_id, first.available_at AS due_at, first.seq, {MESSAGE_COLUMNS},
+                {_select_new_lease("(SELECT now FROM clock)", "wanted.lease")},
+                bool_and((
+                    first.attempts < wanted.attempts AND octet_length(m.content) <= :largest
+                    AND (first.expires_at <= (SELECT now FROM clock)) IS NOT TRUE
+                ) IS TRUE) OVER (PARTITION BY wanted.number) AS is_plain
+            FROM unnest(:receiver, :count, :lease, :attempts) WITH ORDINALITY
+                AS wanted (receiver, count, lease, attempts, number)
+            CROSS JOIN LATERAL (
+                SELECT message_id, available_at, seq, attempts, expires_at FROM mesh_deliveries
+                WHERE receiver = wanted.receiver AND {_DUE}
+                ORDER BY available_at, seq LIMIT wanted.count FOR UPDATE SKIP LOCKED
+            ) AS first
+            LEFT JOIN LATERAL (
+                SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m
+                WHERE id = first.message_id {"AND to_node = wanted.receiver" if on_shard else ""} OFFSET 0
+            ) AS m ON true
+        ), claimed AS ({claimed})
+        SELECT * FROM claimed UNION ALL SELECT receiver{", NULL" * _END} FROM due WHERE NOT is_plain
+        ORDER BY due_at, seq
+        """
+    )
 
 
 def _bury_exhausted(*, several: bool) -> Statement:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
+from mesh_storage.messaging.sql.enqueue import LOCK_LANES
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
@@ -11,16 +12,19 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 # This upsert is used to lock the matching rows of `mesh_delivery_lanes` until the commit. A row is missing only if
 # another transaction has just removed the corresponding delivery. The upsert then inserts the row, which is deleted
 # again when empty ordering groups are cleaned up.
-_LANES = f"""
-    INSERT INTO mesh_delivery_lanes (receiver, key)
-    SELECT receiver, key FROM mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
+_LANES = LOCK_LANES.render_select(
+    f"""
+    mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
-    ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
-"""
+    """,
+    "receiver",
+    "key",
+)
+_DELETE_OUTCOMES = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
 # Another transaction may queue a message after this statement has taken its snapshot. This statement cannot see the new
 # deliveries, so it must not delete that message. PostgreSQL rechecks the `queued` column after it locks the row, and
 # then skips the message.
-_DELETED = """
+_DELETED = f"""
     queued AS (
         DELETE FROM mesh_messages WHERE id IN (SELECT id FROM old WHERE queued) AND queued RETURNING id
     ),
@@ -28,9 +32,9 @@ _DELETED = """
         DELETE FROM mesh_messages
         WHERE id IN (SELECT id FROM old WHERE NOT queued) AND NOT queued RETURNING id
     ),
-    deleted AS (SELECT id FROM queued UNION ALL SELECT id FROM others)
+    deleted AS (SELECT id FROM queued UNION ALL SELECT id FROM others),
+    {_DELETE_OUTCOMES}
 """
-_DELETE_OUTCOMES = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
 
 
 _ARE_LOCKED = "(SELECT count(*) FROM locks) >= 0"
@@ -42,17 +46,14 @@ def _build_delete(sql: str, condition: str = "true") -> StatementVariants:
 
     `sql` contains the statement's CTEs and final query. Both variants first lock the ordering groups
     (`mesh_delivery_lanes`) of the given messages. The single-server variant then locks the deliveries that match
-    `condition`, and also deletes the outcomes of the deleted messages. The distributed variant does not lock the
-    deliveries, because a statement cannot lock rows in several shards. In a distributed database, `maintain` removes
-    the outcomes later.
+    `condition`. The distributed variant does not, because a statement cannot lock rows in several shards.
     """
     deliveries = f"""
         SELECT FROM mesh_deliveries WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS} AND {condition}
         {LOCK_IN_ORDER}
     """
-    with_outcomes = sql.replace(_DELETED, f"{_DELETED}, {_DELETE_OUTCOMES}")
     return StatementVariants(
-        single_server=statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {with_outcomes}"),
+        single_server=statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {sql}"),
         distributed=statement(f"WITH lanes AS ({_LANES}), {sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED)}"),
     )
 
@@ -237,7 +238,11 @@ def purge(condition: str) -> StatementVariants:
         deleted AS (
             DELETE FROM mesh_messages AS m USING old
             WHERE m.id = ANY(ARRAY(SELECT id FROM old))
-            AND m.to_node = old.to_node AND m.id = old.id AND m.queued = old.queued RETURNING m.id
+            AND m.to_node = old.to_node AND m.id = old.id AND m.queued = old.queued RETURNING m.id, m.to_node
+        ),
+        forgotten AS (
+            DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted))
+            AND {not_by_index("(message_id, receiver) IN (SELECT id, to_node FROM deleted)")}
         )
         {counts}
     """

@@ -1,4 +1,4 @@
-"""SQL statements that queue messages for their receivers."""
+"""SQL statements that queue messages for their receivers. `_build_send` is the template of all of them."""
 
 from __future__ import annotations
 
@@ -6,198 +6,183 @@ from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
+from mesh_storage.messaging.sql.store import CHECKS, GIVEN_MESSAGES, STORED, insert_messages
 from mesh_storage.messaging.types import distinct_names
 from mesh_storage.postgres.statement import Statement, StatementVariants
+from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 KEY_LENGTH = 255
 NO_SUCH_KEY = "42P10"
 """The SQLSTATE for an ON CONFLICT target that does not match a unique constraint of the table."""
-_DUE = f"{CLOCK_TIMESTAMP} + :delay"
-_TIMESTAMP = "coalesce({}, floor(extract(epoch FROM now()))::bigint)"
-_NEW = f"""
-    INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
-    VALUES (:id, :from_node, :to_node, :content, {_TIMESTAMP.format("CAST(:timestamp AS bigint)")}, true)
-    ON CONFLICT DO NOTHING RETURNING id, timestamp, created_at
-"""
-# A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database has no
-# unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. This error is intended, because the message and its
-# deliveries could otherwise be stored in different shards.
-_NEW_TO_OTHER_RECEIVERS = _NEW.replace("ON CONFLICT", "ON CONFLICT (id)")
-# If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
-# already queued.
-_STORED = f"""
-    UPDATE mesh_messages SET queued = true
-    WHERE to_node = {unindexed("CAST(:to_node AS text)")} AND id = :id AND NOT queued
-    RETURNING id, timestamp, created_at
-"""
+
+# `mesh_delivery_lanes` has one row for each receiver and ordering key that has a delivery. The row stays locked until
+# the commit, so the deliveries of a key are numbered in commit order. An existing row is updated even though no value
+# changes. A concurrent acknowledgment with an older snapshot then gets a serialization failure instead of treating the
+# ordering group as empty. Only a newly inserted row has xmax = 0.
+LOCK_LANES = InsertTemplate(
+    "INSERT INTO mesh_delivery_lanes (receiver, key)",
+    ":receiver, CAST(:key AS text)",
+    "ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new",
+)
 
 
-def _queue(
-    values: str, source: str, *, expires: bool, more: str = "", due: str = _DUE, lifetime: str = ":expires"
-) -> str:
-    """Return the SQL that inserts deliveries.
-
-    `values` contains the SQL expressions for the message id, the receiver, and any extra columns named in `more`.
-    """
-    if expires:
-        more = f"{more} expires_at,"
-        values = f"{values}, {CLOCK_TIMESTAMP} + {lifetime}"
-    return f"""
-        INSERT INTO mesh_deliveries AS d (message_id, receiver, {more} available_at)
-        SELECT {values}, {due} FROM {source} {reuse_orphan(expires=expires)}
-    """
-
-
-def reuse_orphan(*, expires: bool) -> str:
-    """Return the ON CONFLICT clause for inserting deliveries.
+def insert_deliveries(clock: str, *, returning: str = "", is_numbered: bool = False) -> InsertTemplate:
+    """Return the INSERT of deliveries. If `is_numbered`, their sequence numbers are given instead of generated.
 
     Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery is
     then reused for the new message and keeps its position in the queue.
     """
-    return f"""
+    columns = f"message_id, receiver, key, state, available_at, expires_at{', seq' * is_numbered}"
+    return InsertTemplate(
+        f"INSERT INTO mesh_deliveries AS d ({columns})",
+        f"""
+        :id, :receiver, CAST(:key AS text), CASE WHEN :is_first THEN 'queued' ELSE 'waiting' END,
+        {clock} + CAST(:delay AS interval), {clock} + CAST(:expires AS interval){", :seq" * is_numbered}
+        """,
+        f"""
         ON CONFLICT (message_id, receiver) DO UPDATE SET
             state = CASE WHEN d.state = 'waiting' THEN d.state ELSE 'queued' END, attempts = 0,
-            available_at = excluded.available_at, {"expires_at = excluded.expires_at," if expires else ""}
+            available_at = excluded.available_at, expires_at = coalesce(excluded.expires_at, d.expires_at),
             reason = NULL, dead_at = NULL
+        {returning}
+        """,
+    )
+
+
+def _build_send(ctes: str, source: str, answer: str, *, lanes: str | None = None, **values: str) -> Statement:
+    """Return a statement that queues the messages that it has just stored or marked as queued.
+
+    Args:
+        ctes: The CTEs that write the messages.
+        source: A FROM clause with one row per delivery, in send order. With `lanes`, it joins the CTE of that name.
+        answer: The final query.
+        lanes: For messages with ordering keys, the form of `LOCK_LANES` that locks their groups.
+        **values: The SQL expressions for the parameters of `insert_deliveries`.
     """
+    values = {"id": "stored.id", "receiver": "to_node", "key": "NULL", "is_first": "true"} | values
+    returning = ""
+    if lanes is not None:
+        ctes = f"{ctes}, lanes AS ({lanes})"
+        values |= {"receiver": "lanes.receiver", "key": "lanes.key", "is_first": "lanes.is_new"}
+        returning = "RETURNING d.message_id, d.key, d.seq, d.state"
+    insert = insert_deliveries(CLOCK_TIMESTAMP, returning=returning, is_numbered="seq" in values)
+    return statement(f"WITH {ctes}, queued AS ({insert.render_select(source, **values)}) {answer}", numbers="bigint[]")
 
 
-def _build_queue_statements(stored: str, values: str, source: str, answer: str) -> dict[bool, Statement]:
-    """Return the statements that queue the messages returned by the SQL query `stored`.
-
-    The dictionary key is True if the deliveries have an expiry time.
-    """
-    return {
-        expires: statement(
-            f"""
-            WITH stored AS ({stored}), queued AS ({_queue(values, source, expires=expires)}) SELECT {answer} FROM stored
-            """
-        )
-        for expires in (False, True)
-    }
-
-
-_TO_RECEIVERS = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
+# FORM_SEND_ONE
+def _send_one(stored: str, *, keyed: bool) -> Statement:
+    ctes = f"stored AS ({stored})"
+    source = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
+    if not keyed:
+        return _build_send(ctes, source, "SELECT timestamp, created_at FROM stored", receiver="receiver")
+    has_other_key = "SELECT bool_or(key IS DISTINCT FROM CAST(:key AS text)) FROM queued"
+    return _build_send(
+        ctes,
+        "stored CROSS JOIN lanes",
+        f"SELECT timestamp, created_at, ({has_other_key}) FROM stored",
+        lanes=LOCK_LANES.render_select(f'{source} ORDER BY receiver COLLATE "C"', "receiver"),
+    )
 
 
-def _send(stored: str) -> dict[bool, Statement]:
-    return _build_queue_statements(stored, "stored.id, input.receiver", _TO_RECEIVERS, "timestamp, created_at")
-
-
-def _send_keyed(stored: str) -> dict[bool, Statement]:
-    # `mesh_delivery_lanes` has one row for each receiver and ordering key that has a delivery. The row stays locked
-    # until the commit, so the deliveries of a key are numbered in commit order. An existing row is updated even though
-    # no value changes. A concurrent acknowledgment with an older snapshot then gets a serialization failure instead of
-    # treating the ordering group as empty. Only a newly inserted row has xmax = 0.
-    key = "CAST(:key AS text)"
-    values = f"stored.id, lanes.receiver, {key}, CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END"
-    return {
-        expires: statement(
-            f"""
-            WITH stored AS ({stored}),
-            lanes AS (
-                INSERT INTO mesh_delivery_lanes (receiver, key)
-                SELECT input.receiver, {key} FROM {_TO_RECEIVERS} ORDER BY input.receiver COLLATE "C"
-                ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, xmax = 0 AS is_new
-            ),
-            queued AS ({_queue(values, "stored CROSS JOIN lanes", expires=expires, more="key, state,")} RETURNING d.key)
-            SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM {key}) FROM queued) FROM stored
-            """
-        )
-        for expires in (False, True)
-    }
-
-
+# A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database has no
+# unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. This error is intended, because the message and its
+# deliveries could otherwise be stored in different shards.
 SEND = {
-    (False, False): _send(_NEW),
-    (True, False): _send_keyed(_NEW),
-    (False, True): _send(_NEW_TO_OTHER_RECEIVERS),
-    (True, True): _send_keyed(_NEW_TO_OTHER_RECEIVERS),
+    (keyed, to_others): _send_one(insert_messages(queued=True, conflict_target=target).render_one(), keyed=keyed)
+    for keyed in (False, True)
+    for to_others, target in ((False, ""), (True, "(id)"))
 }
 """Stores and queues a message, and returns no row if the id already exists.
 
 The dictionary key is a pair of flags. The first flag is True if the message has an ordering key. The second flag is
 True if the message has receivers other than its `to_node`.
 """
-QUEUE = {False: _send(_STORED), True: _send_keyed(_STORED)}
-"""Queues a message that is already stored. Returns no row if the message has been queued before."""
-_NEW_MANY = f"""
-    INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
-    SELECT id, from_node, to_node, content, {_TIMESTAMP.format("timestamp")}, true
-    FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input (id, from_node, to_node, content, timestamp)
-    ON CONFLICT DO NOTHING RETURNING id, to_node
+# If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
+# already queued.
+_MARK_QUEUED = f"""
+    UPDATE mesh_messages SET queued = true
+    WHERE to_node = {unindexed("CAST(:to_node AS text)")} AND id = :id AND NOT queued RETURNING {STORED}
 """
-SEND_MANY = _build_queue_statements(
-    _NEW_MANY,
-    values="stored.id, stored.to_node",
-    source="stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY input.position",
-    answer="count(*)",
+QUEUE = {keyed: _send_one(_MARK_QUEUED, keyed=keyed) for keyed in (False, True)}
+"""Queues a message that is already stored. Returns no row if the message has been queued before."""
+
+_STORE_MANY = f"stored AS ({insert_messages(queued=True).render_select(GIVEN_MESSAGES, *CHECKS)})"
+_COUNT = "SELECT count(*) FROM stored"
+SEND_MANY = _build_send(
+    _STORE_MANY,
+    "stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY position",
+    _COUNT,
 )
+"""Stores and queues messages that have the same delay and expiry time, and counts the new ones."""
 # A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
 # format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
-QUEUE_MANY = _build_queue_statements(
+QUEUE_MANY = _build_send(
     f"""
-    UPDATE mesh_messages AS m SET queued = true FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
-    WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
-    RETURNING m.id, m.to_node, input.position, CAST(NULL AS aclitem) AS as_text
+    stored AS (
+        UPDATE mesh_messages AS m SET queued = true
+        FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
+        WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
+        RETURNING m.id, m.to_node, input.position, CAST(NULL AS aclitem) AS as_text
+    )
     """,
-    values="id, to_node",
-    source="stored ORDER BY position",
-    answer="count(*)",
+    "stored ORDER BY position",
+    _COUNT,
 )
 
 
-def _send_each(*, keyed: bool) -> Statement:
+def send_each(*, keyed: bool, is_numbered: bool = False) -> Statement:
+    """Return the statement that sends messages with separate options, and returns a row for each new message.
+
+    With `keyed`, each ordering group may occur only once. A row then ends with the stored delivery's key and, if that
+    delivery has to wait, its sequence number. With `is_numbered`, `:numbers` has a sequence number for each position.
+    """
     # `sent` is a FULL JOIN, which PostgreSQL cannot execute as a nested loop. The planner does not know the lengths of
     # the arrays, and a nested loop would take quadratic time.
     ctes = f"""
-        stored AS ({_NEW_MANY}, timestamp, created_at),
-        sent AS MATERIALIZED (
+        {_STORE_MANY}, sent AS MATERIALIZED (
             SELECT stored.id, to_node, delay, expires, key, position FROM stored
             FULL JOIN unnest(:id, :delay, :expires, :key, :position) AS input (id, delay, expires, key, position)
             ON input.id = stored.id
         )
     """
-    due = f"{CLOCK_TIMESTAMP} + coalesce(delay, '0')"
+    values = {"id": "id", "delay": "coalesce(delay, '0')", "expires": "expires"}
+    if is_numbered:
+        values["seq"] = "(:numbers)[position + 1]"
     new = "sent WHERE id IS NOT NULL"
     if not keyed:
-        queued = _queue("id, to_node", f"{new} ORDER BY position", expires=True, due=due, lifetime="expires")
-        return statement(f"WITH {ctes}, queued AS ({queued}) SELECT id, timestamp, created_at FROM stored")
-    queued = _queue(
-        "id, to_node, sent.key, CASE WHEN lanes.is_new THEN 'queued' ELSE 'waiting' END",
+        return _build_send(ctes, f"{new} ORDER BY position", "SELECT id, timestamp, created_at FROM stored", **values)
+    return _build_send(
+        ctes,
         "sent JOIN lanes ON lanes.receiver = to_node AND lanes.key = sent.key ORDER BY position",
-        expires=True,
-        more="key, state,",
-        due=due,
-        lifetime="expires",
-    )
-    return statement(
-        f"""
-        WITH {ctes}, lanes AS (
-            INSERT INTO mesh_delivery_lanes (receiver, key)
-            SELECT to_node, key FROM {new} ORDER BY to_node COLLATE "C", key COLLATE "C"
-            ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING receiver, key, xmax = 0 AS is_new
-        ),
-        queued AS ({queued} RETURNING d.message_id, d.key)
-        SELECT id, timestamp, created_at, queued.key FROM stored FULL JOIN queued ON queued.message_id = stored.id
         """
+        SELECT id, timestamp, created_at, key, CASE WHEN state = 'waiting' THEN seq END
+        FROM stored FULL JOIN queued ON queued.message_id = stored.id
+        """,
+        lanes=LOCK_LANES.render_select(
+            f'{new} ORDER BY to_node COLLATE "C", key COLLATE "C"', "key", receiver="to_node"
+        ),
+        **values,
     )
 
 
-SEND_EACH = _send_each(keyed=False)
-"""Stores and queues messages, each with a separate delay and expiry time, and returns a row for each new message."""
-SEND_EACH_KEYED = _send_each(keyed=True)
-"""Like `SEND_EACH`, for messages with ordering keys.
+OVERTAKEN = statement(
+    """
+    SELECT sent.seq FROM unnest(:receiver, :key, :seq) AS sent (receiver, key, seq) CROSS JOIN LATERAL (
+        SELECT FROM mesh_deliveries WHERE receiver = sent.receiver AND key = sent.key AND seq > sent.seq
+        ORDER BY seq LIMIT 1
+    ) AS earlier
+    """
+)
+"""Selects the given sequence numbers that are not the highest in their ordering groups.
 
-Each ordering group may occur only once, and each row ends with the ordering key of the stored delivery.
+It is a separate statement, because it needs a snapshot from after the groups were locked.
 """
 
 
 def _enqueue(oldest: str, stored: str) -> Statement:
-    queued = _queue("id, to_node", "stored ORDER BY timestamp, id", expires=False, due=CLOCK_TIMESTAMP)
-    ctes = f"found AS MATERIALIZED ({oldest}), stored AS ({stored}), queued AS ({queued})"
-    return statement(f"WITH {ctes} SELECT count(*) FROM stored")
+    ctes = f"found AS MATERIALIZED ({oldest}), stored AS ({stored})"
+    return _build_send(ctes, "stored ORDER BY timestamp, id", _COUNT, delay="'0'", expires="NULL")
 
 
 _UNQUEUED = """

@@ -1,10 +1,10 @@
 """SQL statements that store and list outcomes of deliveries that expired or were acknowledged with a result.
 
-A distributed database stores outcomes on the coordinator, so a statement there cannot access both the outcomes and the
-queue.
+A distributed database stores an outcome in its receiver's shard. If version 0.3.0 or earlier distributed it, outcomes
+stay on the coordinator until `distribute` runs again, so the statements for Citus work with both layouts.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
@@ -16,7 +16,8 @@ from mesh_storage.messaging.sql.settle import is_of_lease, lease_rows, unnest_ro
 from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.models.delivery_tables import OUTCOMES
 from mesh_storage.pickle_compat import pickled_in
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row, Statement, StatementVariants
+from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 
@@ -37,33 +38,36 @@ class Result:
     """The server time when the delivery was acknowledged, expired or was dead-lettered. None while it is pending."""
 
 
-_GIVEN = "unnest(:receiver, :message_id, :token) AS given (receiver, message_id, token)"
+def insert_outcomes(settled_at: str, copied: Mapping[str, str] | None = None) -> InsertTemplate:
+    """Return the INSERT of outcomes. `copied` maps any further columns to their SQL expressions.
+
+    It overwrites the outcome of an earlier message that had the same id, and was deleted without using this library.
+    """
+    values = {"token": ":token", "state": ":state", "result": ":result", "settled_at": settled_at, **(copied or {})}
+    replaced = ", ".join(f"{name} = excluded.{name}" for name in values)
+    return InsertTemplate(
+        f"INSERT INTO mesh_outcomes (receiver, message_id, {', '.join(values)})",
+        f":receiver, :message_id, {', '.join(values.values())}",
+        f"ON CONFLICT (message_id, receiver) DO UPDATE SET {replaced}",
+    )
 
 
 @lru_cache(maxsize=16)
 def build_keep(*tenant_columns: str) -> Statement:
-    """Return the statement that stores outcomes. It copies the quoted `tenant_columns` from `:delivery`, which is JSON.
-
-    It overwrites the outcome of an earlier message that had the same id, and was deleted without using this library.
-    """
-    copied = [name.replace(":", r"\:") for name in tenant_columns]
-    columns = ["token", "state", "result", "settled_at", *copied]
+    """Return the statement that stores outcomes, and copies the quoted `tenant_columns` from the JSON `:delivery`."""
+    names = [name.replace(":", r"\:") for name in tenant_columns]
     delivery = "jsonb_populate_record(CAST(NULL AS mesh_outcomes), CAST(given.delivery AS jsonb))"
-    return statement(
-        f"""
-        INSERT INTO mesh_outcomes (receiver, message_id, {", ".join(columns)})
-        SELECT given.receiver, given.message_id, given.token, :state, :result, coalesce(given.at, {CLOCK_TIMESTAMP})
-            {"".join(f", ({delivery}).{name}" for name in copied)}
-        FROM {unnest_rows("given", "receiver", "message_id", "token", "at", *(["delivery"] if copied else []))}
-        ON CONFLICT (message_id, receiver) DO UPDATE SET {", ".join(f"{name} = excluded.{name}" for name in columns)}
-        """,
-    )
+    copied = {name: f"({delivery}).{name}" for name in names}
+    columns = ("receiver", "message_id", "token", "at", *(["delivery"] if copied else []))
+    insert = insert_outcomes(f"coalesce(given.at, {CLOCK_TIMESTAMP})", copied)
+    return statement(insert.render_select(unnest_rows("given", *columns), *columns))
 
 
 KEEP = build_keep()
 # The session that removes an expired delivery may act for no tenant or for another one, so the default of a tenant
 # column would be wrong. Other columns keep their defaults, because a copied serial number or time would be wrong too.
-_TENANT_COLUMNS = f"""
+TENANT_COLUMNS = statement(
+    f"""
     SELECT array_agg(quote_ident(o.attname) ORDER BY o.attnum) FROM pg_attribute AS o
     JOIN pg_attribute AS d ON d.attrelid = 'mesh_deliveries'::regclass AND d.attname = o.attname
     WHERE o.attrelid = 'mesh_outcomes'::regclass AND o.attnum > {len(OUTCOMES.columns)} AND NOT o.attisdropped
@@ -76,7 +80,9 @@ _TENANT_COLUMNS = f"""
             AND strpos(pg_get_expr(adbin, adrelid), 'current_setting') > 0 OFFSET 0
         )
     )
-"""
+    """
+)
+"""Selects an array of the quoted names of the application's tenant columns, or NULL."""
 DELIVERIES_AS_JSON = {
     several: statement(
         f"""
@@ -86,23 +92,35 @@ DELIVERIES_AS_JSON = {
     )
     for several in (False, True)
 }
-_OF_GIVEN = "SELECT FROM mesh_outcomes WHERE message_id = given.message_id AND receiver = given.receiver"
-WRITABLE = statement(
-    f"""
-    SELECT given.*, ({_TENANT_COLUMNS}) FROM {_GIVEN}
-    WHERE NOT EXISTS ({_OF_GIVEN} OFFSET 0) OR EXISTS ({_OF_GIVEN} FOR UPDATE SKIP LOCKED)
-    """,
+
+
+def _build_lookup(sql: str) -> dict[bool, Statement]:
+    """Build both variants of a query in which `{outcome}` is the stored outcome of a row of `{leases}`."""
+    return {
+        several: statement(
+            sql.format(
+                receiver=receiver,
+                leases=lease_rows(several=several),
+                outcome=f"mesh_outcomes WHERE message_id = lease.message_id AND receiver = {receiver}",
+            )
+        )
+        for several, receiver in ((False, "CAST(:receiver AS text)"), (True, "lease.receiver"))
+    }
+
+
+WRITABLE = _build_lookup(
+    """
+    SELECT {receiver}, lease.message_id, lease.token FROM {leases}
+    WHERE NOT EXISTS (SELECT FROM {outcome} OFFSET 0) OR EXISTS (SELECT FROM {outcome} FOR UPDATE SKIP LOCKED)
+    """
 )
 """Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
-without waiting for a lock, each with the names of the application's tenant columns, or NULL."""
-ANSWERED = statement(
-    f"""
-    SELECT given.receiver, given.message_id, o.result = :result FROM {_GIVEN} CROSS JOIN LATERAL (
-        SELECT result FROM mesh_outcomes
-        WHERE message_id = given.message_id AND receiver = given.receiver AND token = given.token AND state = 'done'
-        OFFSET 0
-    ) AS o
-    """,
+without waiting for a lock."""
+ANSWERED = _build_lookup(
+    """
+    SELECT {receiver}, lease.message_id, o.result = :result FROM {leases}
+    CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = 'done' OFFSET 0) AS o
+    """
 )
 """Selects the given deliveries that were already acknowledged with a result. Each row also reports whether the stored
 result equals `:result`."""
@@ -160,14 +178,15 @@ EXPIRED_OF = {
     True: statement(_EXPIRED.format(f"AND {not_by_index('receiver = ANY (SELECT unnest(:receiver))')}")),
 }
 """Selects the expired deliveries of one receiver (False) or of several receivers (True)."""
-SOME = statement(
-    """
-    SELECT DISTINCT message_id FROM mesh_outcomes
-    TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1))::real)
-    """,
+_SAMPLE = "SELECT DISTINCT message_id FROM mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * {})::real)"
+SOME = StatementVariants(
+    single_server=statement(_SAMPLE.format("2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1)")),
+    distributed=statement(_SAMPLE.format("2.0 ^ 16 / greatest(CAST(:shard_size AS bigint), 1)")),
 )
-"""Selects message ids from a random sample (about 1 MiB) of the outcomes table. Scanning the whole table on every run
-would be slow."""
+"""Selects message ids from a random sample of the outcomes: about 1 MiB, or 64 KiB of each shard. Scanning the whole
+table on every run would be slow."""
+SHARD_SIZE = statement("SELECT pg_relation_size(tableoid) FROM mesh_outcomes LIMIT 1")
+"""Selects the size of any one shard, because the coordinator's own table is empty."""
 FORGET = statement(
     "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before="timestamptz"
 )

@@ -1,4 +1,4 @@
-"""SQL statements that acknowledge, extend, requeue or dead-letter leased deliveries.
+"""SQL statements that extend, requeue or dead-letter leased deliveries, and that unblock ordering groups.
 
 Each bulk statement has two variants, because a distributed database accepts only one receiver per statement, while a
 single server can settle the deliveries of many receivers together. A *lane* is an ordering group: the deliveries that
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias
 
-from mesh_storage.messaging.sql.common import LANES_ARE_LOCKED, expecting_one, not_by_index, statement
+from mesh_storage.messaging.sql.common import expecting_one, not_by_index, statement
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
@@ -67,8 +67,6 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
     return {several: form(several=several) for several in (False, True)}
 
 
-ACK = _settle("DELETE FROM mesh_deliveries AS d USING {leases} WHERE {held} AND d.key IS NULL")
-"""Deletes the given leased deliveries that have no ordering key."""
 NACK = _settle(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
 RETRY = _settle(
     f"""
@@ -112,52 +110,13 @@ BURY = _settle(
 # The following statements handle one delivery at a time. They avoid array parameters, which cost more on the client.
 
 
-def _match_one(which: str = "", *, receiver: str = ":receiver") -> str:
+def match_one(which: str = "", *, receiver: str = ":receiver") -> str:
+    """Return the condition that `d` is held under one lease, whose parameters have the prefix `which`."""
     return f"d.receiver = {receiver} AND d.message_id = :{which}message_id AND d.token = :{which}token AND {IS_HELD}"
 
 
-def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
-    following = _match_one("next_", receiver=":next_receiver" if several else ":receiver")
-    counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]
-    return statement(
-        f"""
-        WITH next AS ({_ATTEMPT} {following} RETURNING 1), acknowledged AS ({_ACK} {_match_one()} RETURNING 1)
-        SELECT {", ".join(reversed(counts) if next_first else counts)}
-        """,
-    )
-
-
-_ACK = "DELETE FROM mesh_deliveries AS d WHERE d.key IS NULL AND"
-_ATTEMPT = "UPDATE mesh_deliveries AS d SET attempts = :attempts WHERE"
-ACK_ONE = statement(f"{_ACK} {_match_one()}")
-REPLACE_OUTCOME = """
-    ON CONFLICT (message_id, receiver) DO UPDATE SET
-        token = excluded.token, state = excluded.state, result = excluded.result, settled_at = excluded.settled_at
-"""
-ACK_ONE_WITH_RESULT = statement(
-    f"""
-    WITH removed AS ({_ACK} {_match_one()} RETURNING d.receiver, d.message_id, d.token), recorded AS (
-        INSERT INTO mesh_outcomes (receiver, message_id, token, state, result, settled_at)
-        SELECT receiver, message_id, token, 'done', :result, {CLOCK_TIMESTAMP} FROM removed {REPLACE_OUTCOME}
-    )
-    SELECT CAST(receiver AS text), message_id FROM removed
-    """
-)
-"""Deletes a leased delivery that has no ordering key, and records its result. It is meant for a single server.
-
-The cast keeps the prepared statement valid when `distribute` changes the column's type.
-"""
-ATTEMPT = statement(f"{_ATTEMPT} {_match_one()}")
-ACK_AND_ATTEMPT = {
-    (several, next_first): _ack_and_attempt(several=several, next_first=next_first)
-    for several in (False, True)
-    for next_first in (False, True)
-}
-"""Acknowledges one delivery and increments the attempt count of the next delivery.
-
-The statement returns the row count of each operation. The server locks the two rows in the order in which their counts
-are selected. If `next_first` is True, the next delivery is locked first.
-"""
+SET_ATTEMPTS = "UPDATE mesh_deliveries AS d SET attempts = :attempts"
+ATTEMPT = statement(f"{SET_ATTEMPTS} WHERE {match_one()}")
 IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receiver AND message_id = :message_id")
 
 
@@ -165,47 +124,6 @@ IS_OPEN = statement("SELECT state FROM mesh_deliveries WHERE receiver = :receive
 # always read from the stored rows, never taken from the caller.
 
 REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at"
-
-
-def lock_lanes(*, several: bool) -> str:
-    """Return the query that locks the ordering groups of leased deliveries before they are removed.
-
-    It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
-    """
-    leases = lease_rows(several=several)
-    condition = f"{is_of_lease(several=several)} AND {IS_HELD}"
-    lanes = f"""
-        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
-        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
-        ORDER BY key COLLATE "C" FOR UPDATE
-    """
-    if several:
-        lanes = f"""
-            SELECT locked.key FROM (
-                SELECT d.receiver, d.key FROM mesh_deliveries AS d, {leases} WHERE {condition} AND d.key IS NOT NULL
-                GROUP BY d.receiver, d.key ORDER BY d.receiver COLLATE "C", d.key COLLATE "C"
-            ) AS held CROSS JOIN LATERAL (
-                SELECT key FROM mesh_delivery_lanes AS lane
-                WHERE lane.receiver = held.receiver AND lane.key = held.key FOR UPDATE
-            ) AS locked
-        """
-    return lanes
-
-
-def _ack_any(*, several: bool) -> Statement:
-    """Return the statement that removes leased deliveries, with or without an ordering key."""
-    return statement(
-        f"""
-        WITH lanes AS MATERIALIZED ({lock_lanes(several=several)})
-        DELETE FROM mesh_deliveries AS d USING {lease_rows(several=several)}
-        WHERE {LANES_ARE_LOCKED} AND {is_of_lease(several=several)} AND {IS_HELD}
-        RETURNING {REMOVED}
-        """,
-    )
-
-
-ACK_ANY = {several: _ack_any(several=several) for several in (False, True)}
-"""Deletes the given leased deliveries, including deliveries that have an ordering key."""
 
 
 # The index scan starts after the removed delivery, to skip the index entries of deliveries that were deleted earlier.

@@ -2,46 +2,24 @@
 
 from mesh_storage.messaging.sql.claim import MESSAGE_COLUMNS
 from mesh_storage.messaging.sql.common import statement
-from mesh_storage.messaging.sql.enqueue import reuse_orphan
-from mesh_storage.messaging.sql.store import NOW, SELECT_DIGEST
-from mesh_storage.tables.values_insert import ValuesInsert
+from mesh_storage.messaging.sql.enqueue import insert_deliveries
+from mesh_storage.messaging.sql.outcomes import insert_outcomes
+from mesh_storage.messaging.sql.store import SELECT_DIGEST, STORED, insert_messages
 
+_CLOCK = "statement_timestamp()"  # Citus accepts no subquery in a VALUES list.
 
-def _insert_messages(*, queued: bool) -> ValuesInsert:
-    return ValuesInsert(
-        "INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)",
-        f":id, :from_node, :to_node, :content, coalesce(CAST(:timestamp AS bigint), {NOW}), {queued}",
-        "ON CONFLICT DO NOTHING RETURNING id, to_node, timestamp, created_at",
-    )
-
-
-def _insert_deliveries(*, expires: bool) -> ValuesInsert:
-    return ValuesInsert(
-        "INSERT INTO mesh_deliveries AS d (message_id, receiver, key, state, available_at, expires_at)",
-        ":id, :receiver, :key, :state, statement_timestamp() + CAST(:delay AS interval), "
-        "statement_timestamp() + CAST(:expires AS interval)",
-        f"{reuse_orphan(expires=expires)} RETURNING d.key",
-    )
-
-
-STORE = _insert_messages(queued=False)
-STORE_AS_QUEUED = _insert_messages(queued=True)
-QUEUE = _insert_deliveries(expires=False)
-QUEUE_EXPIRING = _insert_deliveries(expires=True)
+STORE = insert_messages(queued=False)
+STORE_AS_QUEUED = insert_messages(queued=True)
+QUEUE = insert_deliveries(_CLOCK, returning="RETURNING d.key")
+# The coordinator's clock may be behind that of the worker that dated the message, and a result that seems older than
+# its message would not be listed. A token is the worker's time of the claim.
+RECORD = insert_outcomes(f"greatest({_CLOCK}, to_timestamp(CAST(:token AS bigint) / 1e6))")
 MARK_QUEUED = statement(
-    """
-    UPDATE mesh_messages SET queued = true WHERE to_node = :to_node AND id = ANY(:id) AND NOT queued
-    RETURNING id, to_node, timestamp, created_at
+    f"""
+    UPDATE mesh_messages SET queued = true WHERE to_node = :to_node AND id = ANY(:id) AND NOT queued RETURNING {STORED}
     """,
     planned_by_length=True,
 )
-LOCK_LANE = statement(
-    """
-    INSERT INTO mesh_delivery_lanes (receiver, key) VALUES (:receiver, :key)
-    ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key RETURNING xmax = 0
-    """
-)
-"""Locks an ordering group until the commit, and returns whether the group is new."""
 # Citus excludes shards only if the planner sees the array. The result may pair any of the receivers with any id.
 _OF_RECEIVERS = "WHERE m.to_node = ANY(:to_node) AND m.id = ANY(:id)"
 SELECT_DIGESTS = statement(f"{SELECT_DIGEST} {_OF_RECEIVERS}", planned_by_length=True)

@@ -16,6 +16,7 @@ from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import values_of
 
 _TABLE = MESSAGES.table
@@ -31,21 +32,28 @@ MAPPED = model_of(Message)
 # the same id.
 MAPPED.ties.append(_TABLE.c.to_node)
 
-NOW = "floor(extract(epoch FROM now()))::bigint"
-STORE = Statement(
-    f"""
-    INSERT INTO mesh_messages ({_NAMES}) VALUES (:id, :from_node, :to_node, :content, coalesce(:timestamp, {NOW}))
-    ON CONFLICT DO NOTHING RETURNING timestamp, created_at
-    """,
-    timestamp="bigint",
+GIVEN_MESSAGES = f"unnest(:id, :from_node, :to_node, :content, :timestamp) AS input ({_NAMES})"
+STORED = "id, timestamp, created_at, to_node"
+"""The columns that are returned for a message that was inserted, or marked as queued."""
+
+
+def insert_messages(*, queued: bool, conflict_target: str = "", returning: str = STORED) -> InsertTemplate:
+    """Return the INSERT of new messages, which skips existing ones."""
+    timestamp = "coalesce(CAST(:timestamp AS bigint), floor(extract(epoch FROM now()))::bigint)"
+    return InsertTemplate(
+        f"INSERT INTO mesh_messages ({_NAMES}{', queued' * queued})",
+        f":id, :from_node, :to_node, :content, {timestamp}{', true' * queued}",
+        f"ON CONFLICT {conflict_target} DO NOTHING RETURNING {returning}",
+    )
+
+
+STORE = statement(insert_messages(queued=False, returning="timestamp, created_at").render_one())
+_INSERT_MANY = insert_messages(queued=False, returning="id, timestamp, created_at").render_select(
+    GIVEN_MESSAGES, *CHECKS
 )
-_INSERT_MANY = f"""
-    INSERT INTO mesh_messages ({_NAMES}) SELECT id, from_node, to_node, content, coalesce(timestamp, {NOW})
-    FROM unnest(:id, :from_node, :to_node, :content, :timestamp) AS input ({_NAMES}) ON CONFLICT DO NOTHING
-"""
-STORE_EACH = statement(f"{_INSERT_MANY} RETURNING id, timestamp, created_at")
+STORE_EACH = statement(_INSERT_MANY)
 """Stores messages and returns a row for each new message."""
-STORE_MANY = statement(f"WITH stored AS ({_INSERT_MANY} RETURNING id) SELECT count(*) FROM stored")
+STORE_MANY = statement(f"WITH stored AS ({_INSERT_MANY}) SELECT count(*) FROM stored")
 """Stores messages and returns the number of inserted rows as its result. The statement's row count cannot be used,
 because Citus reports the number of selected rows for an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"

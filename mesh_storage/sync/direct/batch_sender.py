@@ -146,7 +146,7 @@ class BatchSender:
         if self._operation.writes and self._operation.waits_for_rows and self._worker_slots is None:
             transaction.limit_lock_waits(wait_ms)
         rows = transaction.fetch_all(batch.statement, batch.parameters)
-        if batch.follow_up is not None and (follow_up := batch.follow_up(rows)) is not None:
+        for follow_up in batch.follow_up(rows):
             transaction.execute(*follow_up)
         return ["separate" if row is None else row for row in batch.split(rows)]
 

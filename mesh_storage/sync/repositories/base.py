@@ -12,6 +12,9 @@ from mesh_storage.errors import NotFoundError
 from mesh_storage.postgres.statement import Row, Statement, StatementVariants
 from mesh_storage.sync.postgres.shards import is_single_server
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.sync.repositories.citus_writer import CitusWriter
+from mesh_storage.sync.repositories.server_writer import ServerWriter
+from mesh_storage.sync.repositories.writer import Writer
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position, decode, encode
@@ -82,6 +85,17 @@ class Repository(Generic[M]):
         row = self._transaction.fetch_one(statement, parameters)
         assert row is not None, "the statement always returns one row"
         return row[0]
+
+    @property
+    def _writer(self) -> Writer:
+        """The writer for the database as it was last seen, which costs no query."""
+        transaction = self._transaction
+        return CitusWriter(transaction) if transaction.pool.is_distributed else ServerWriter(transaction)
+
+    def _load_writer(self) -> Writer:
+        """Return the writer for a step that Citus would reject in its single-server form."""
+        is_single_server(self._transaction)
+        return self._writer
 
     def _is_single_server(self) -> bool:
         return is_single_server(self._transaction)

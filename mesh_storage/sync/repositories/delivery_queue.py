@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import replace
 from functools import partial
-from itertools import chain, filterfalse, groupby, starmap
+from itertools import filterfalse, groupby, starmap
 from operator import attrgetter, itemgetter
 from typing import Any
 
@@ -16,13 +16,13 @@ from mesh_storage.errors import ConflictError, InvalidInputError, UnavailableErr
 from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.handler_call import CURRENT_CALL, identify_lease
 from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
+from mesh_storage.messaging.sql import ack as ack_sql
 from mesh_storage.messaging.sql import backlog as backlog_sql
 from mesh_storage.messaging.sql import batches as batches_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql import sharded as sharded_sql
 from mesh_storage.messaging.sql.claim import Claimed
 from mesh_storage.messaging.sql.outcomes import Result
 from mesh_storage.messaging.sql.store import CREATED_AT
@@ -46,6 +46,7 @@ from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.worker_monitor import Watchdog
 from mesh_storage.sync.repositories.base import KeyedRepository, Paginator
+from mesh_storage.sync.repositories.writer import T
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_result, idempotent_if, reads, settles_one
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
@@ -122,7 +123,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         groups = self._group_for_statement(deliveries, receiver)
         has_changed = False
         if checked_result is not None:
-            if [*map(len, groups)] == [1] and groups[0][0].key is None and self._is_single_server():
+            if [*map(len, groups)] == [1] and groups[0][0].key is None:
                 return self._acknowledge_with_result(groups[0][0], checked_result)
             self._transaction.require_transaction()
         for group in groups:
@@ -455,12 +456,11 @@ class DeliveryQueue(KeyedRepository[Message]):
         self._transaction.execute(claim_sql.BURY_EXHAUSTED[several], parameters)
 
     def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
-        """Return whether to use a statement's multi-receiver variant, and the value for its `receiver` parameter.
+        return (self._load_writer()).bind_receivers(receivers)
 
-        In a distributed database, `receivers` must contain exactly one name.
-        """
-        several = self._is_single_server()
-        return several, receivers if several else receivers[0]
+    def _combine(self, groups: list[list[T]]) -> list[list[T]]:
+        """Combine one list for each receiver into one list for each statement."""
+        return (self._load_writer()).combine(groups) if len(groups) > 1 else groups
 
     def _group_for_statement(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
         """Group deliveries for settling: one group on a single server, or one per receiver in a distributed database.
@@ -472,10 +472,7 @@ class DeliveryQueue(KeyedRepository[Message]):
         if receiver is not None and grouped.keys() - {check_receiver("receiver", receiver)}:
             problem = f"receiver {receiver!r} cannot settle another receiver's delivery"
             raise self._transaction.fail(ConflictError(f"{problem}; pass only receipts from its own claims"))
-        groups = [*grouped.values()]
-        if len(groups) > 1 and self._is_single_server():
-            return [[*chain.from_iterable(groups)]]
-        return groups
+        return self._combine([*grouped.values()])
 
     def _acknowledge(self, group: list[Delivery]) -> list[Row]:
         """Remove the deliveries whose leases are still held, and return their receivers and message ids.
@@ -487,10 +484,9 @@ class DeliveryQueue(KeyedRepository[Message]):
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
-            if self._transaction.execute(settle_sql.ACK_ONE, settle_sql.lease(group[0])):
-                return [(group[0].receiver, group[0].message.id)]
+            held = self._transaction.fetch_all(ack_sql.ACK_ONE, settle_sql.lease(group[0]))
         elif all(delivery.key is None and delivery.message.to_node for delivery in group):
-            held = self._on_leases(settle_sql.ACK, group)
+            held = self._on_leases(ack_sql.ACK_UNKEYED, group)
         if len(held) < len(group):
             held += self._acknowledge_keyed(group)
         return held
@@ -498,16 +494,16 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _acknowledge_keyed(self, group: list[Delivery]) -> list[Row]:
         # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
         self._transaction.require_transaction()
-        held = self._on_leases(settle_sql.ACK_ANY, group)
+        held = self._on_leases(ack_sql.ACK, group)
         self._advance(settle_sql.heads(held))
         return held
 
     def _acknowledge_with_result(self, delivery: Delivery, result: bytes) -> bool:
-        """Acknowledge one delivery like `ack`, in one statement unless it has an ordering key or its lease is lost."""
+        """Acknowledge one delivery like `ack`, which is cheaper unless it has an ordering key or a lost lease."""
         if self._transaction.options.timeout is not None:  # A call that times out must know that it changed nothing.
             self._transaction.require_transaction()
-        parameters = {**settle_sql.lease(delivery), "result": result}
-        held = answered = self._transaction.fetch_all(settle_sql.ACK_ONE_WITH_RESULT, parameters)
+        writer = self._load_writer()
+        held = answered = writer.acknowledge_with_result(delivery, result)
         if not held:
             held = self._acknowledge_keyed([delivery])
             answered = self._record_results(held, [delivery], result)
@@ -524,11 +520,10 @@ class DeliveryQueue(KeyedRepository[Message]):
         # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
         latest = {(delivery.receiver, delivery.message.id): delivery for delivery in group}
         if kept := [delivery for name, delivery in latest.items() if name in names]:
-            outcome: dict[str, object] = {**outcomes.claims(kept), "at": [], "state": "done", "result": result}
-            self._transaction.execute(outcomes.KEEP, outcome)
+            self._writer.record_results(kept, result)
         if len(held) == len(group):
             return held
-        before = self._transaction.fetch_all(outcomes.ANSWERED, {**outcomes.claims(group), "result": result})
+        before = self._on_leases(outcomes.ANSWERED, group, result=result)
         if other := next((row for row in before if not row[2]), None):
             error = ConflictError(f"message {other[1]!r} to {other[0]!r} was acknowledged with another result")
             raise self._transaction.fail(error)
@@ -553,9 +548,8 @@ class DeliveryQueue(KeyedRepository[Message]):
             return 0
         # Use a transaction, so that existing outcome rows stay locked until they are replaced.
         self._transaction.require_transaction()
-        writable = self._transaction.fetch_all(outcomes.WRITABLE, settle_sql.claim_arrays(claims))
-        claims = [row[:3] for row in writable]
-        tenant_columns: list[str] = (writable[0][3] or []) if writable else []
+        claims = self._for_claims(outcomes.WRITABLE, claims)
+        tenant_columns: list[str] = self._fetch_value(outcomes.TENANT_COLUMNS) or []
         sources = self._for_claims(outcomes.DELIVERIES_AS_JSON, claims) if tenant_columns else []
         removed = self._discard(discard_sql.DISCARD_EXPIRED, claims)
         if not removed:
@@ -568,21 +562,17 @@ class DeliveryQueue(KeyedRepository[Message]):
 
     def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
-        claims = sorted(claims)
-        if self._is_single_server():
-            statement = forms[settle_sql.SEVERAL_RECEIVERS]
-            return self._transaction.fetch_all(statement, settle_sql.claim_arrays(claims) | parameters)
         rows: list[Row] = []
-        for receiver, group in groupby(claims, itemgetter(0)):
-            rows += self._transaction.fetch_all(
-                forms[settle_sql.ONE_RECEIVER], settle_sql.claim_arrays([*group]) | parameters | {"receiver": receiver}
-            )
+        for group in self._combine(_split_by_receiver(claims)):
+            several, receiver = self._receiver_parameter([claim[0] for claim in group])
+            arrays = settle_sql.claim_arrays(group)
+            rows += self._transaction.fetch_all(forms[several], {**arrays, **parameters, "receiver": receiver})
         return rows
 
     def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
         """Return the deliveries with their messages loaded, because a receipt does not contain the message."""
         lacking = sorted({delivery.message.id for delivery in group if not delivery.message.to_node})
-        rows = self._fetch_messages(lacking, (delivery.receiver for delivery in group)) if lacking else []
+        rows = self._writer.fetch_messages(lacking, {delivery.receiver for delivery in group}) if lacking else []
         messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
         stored = {message.id: message for message in messages} | {
             (message.id, message.to_node): message for message in messages
@@ -601,11 +591,9 @@ class DeliveryQueue(KeyedRepository[Message]):
 
         The caller must have locked the ordering groups.
         """
-        groups = [[*group] for _, group in groupby(sorted(heads), itemgetter(0))]
-        if several := len(groups) > 1 and self._is_single_server():
-            groups = [sorted(heads)]
-        for group in groups:
+        for group in self._combine(_split_by_receiver(heads)):
             receivers, keys, numbers = map(list, zip(*group, strict=True))
+            several = receivers[0] != receivers[-1]
             parameters = {"receiver": receivers if several else receivers[0], "key": keys, "seq": numbers}
             self._transaction.execute(settle_sql.ADVANCE[several], parameters)
 
@@ -713,14 +701,13 @@ class DeliveryQueue(KeyedRepository[Message]):
     def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
         """Fetch the messages with the given ids, and add them to the rows of their deliveries."""
         if lacking:
-            messages = self._fetch_messages(lacking, (row[0] for row in rows))
+            messages = self._writer.fetch_messages(lacking, {row[0] for row in rows})
             return claim_sql.with_messages(rows, messages)
         return rows
 
-    def _fetch_messages(self, ids: list[str], receivers: Iterable[str]) -> list[Row]:
-        if self._transaction.pool.is_distributed:
-            return self._transaction.fetch_all(sharded_sql.MESSAGES_OF, {"id": ids, "to_node": [*set(receivers)]})
-        return self._transaction.fetch_all(claim_sql.MESSAGES_OF, {"id": ids})
+
+def _split_by_receiver(rows: Iterable[Row]) -> list[list[Row]]:
+    return [[*group] for _, group in groupby(sorted(rows), itemgetter(0))]
 
 
 def _identity(claimed: Claimed) -> Row:

@@ -14,7 +14,6 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.sharding.worker_calls import GET_STATES
 from mesh_storage.sync.repositories.kv_base import EntryRepository
-from mesh_storage.sync.repositories.sharded_writes import ShardedWriter
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS
@@ -44,10 +43,8 @@ class NodeStateRepository(EntryRepository[NodeState]):
     @idempotent
     def put_many(self, states: Mapping[str, JSON]) -> list[NodeState]:
         """Store the states of many nodes in one statement."""
-        if not self._transaction.pool.is_distributed:
-            return self._put_many(states)
         arrays, stored = self._arrays(states)
-        rows = ShardedWriter(self._transaction).write_states(NODE_STATES.put_rows, arrays)
+        rows = self._writer.put_states(arrays) if states else []
         return self._load_written(states, arrays["key"], stored, rows) if rows else []
 
     @autocommits
@@ -84,10 +81,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
         arrays, _ = self._arrays({node_id: dict(patch) for node_id, patch in patches.items()})
         if not patches:
             return []
-        if self._transaction.pool.is_distributed:
-            rows = ShardedWriter(self._transaction).write_states(sql.MERGE_ROWS, arrays)
-        else:
-            rows = self._transaction.fetch_all(sql.MERGE_MANY, arrays)
+        rows = self._writer.merge_states(arrays)
         merged = {state.node_id: state for state in NODE_STATES.load.many(rows)}
         if len(merged) < len(patches):
             raise self._transaction.fail(_not_an_object(next(key for key in patches if key not in merged)))

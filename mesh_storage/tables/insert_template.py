@@ -1,6 +1,7 @@
-"""Multi-row INSERT ... VALUES statements, which Citus sends only to the shards of their rows.
+"""An INSERT that is written once, and takes its rows either from a query or from a VALUES list.
 
-For an INSERT ... SELECT, Citus copies the rows to the workers first, and uses a two-phase commit even for one row.
+Citus sends a VALUES list only to the shards of its rows. For an INSERT ... SELECT, it copies the rows to the workers
+first, and uses a two-phase commit even for one row.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ _MAX_SIZE = 4 * 2**20
 """The total length of a statement's values, unless it has only one row. Citus copies them into SQL text."""
 _MAX_PREPARED_ROWS = 8
 """Longer statements are not kept prepared, because each length would occupy server memory on each connection."""
-_PARAMETER = re.compile(r"(?<!:):(\w+)")
+_PARAMETER = re.compile(r"(?<![:\\]):(\w+)")
 
 
-class ValuesInsert:
+class InsertTemplate:
     """An INSERT for any number of rows."""
 
     def __init__(self, head: str, row: str, tail: str) -> None:
@@ -28,6 +29,19 @@ class ValuesInsert:
         self._head = head
         self._row = row
         self._tail = tail
+
+    def render_one(self) -> str:
+        """Return the SQL that inserts one row."""
+        return f"{self._head} VALUES ({self._row}) {self._tail}"
+
+    def render_select(self, source: str, /, *columns: str, **expressions: str) -> str:
+        """Return the SQL that inserts the rows of the FROM clause `source`.
+
+        A parameter is replaced with the column of the same name if it is in `columns`, or with its SQL expression.
+        """
+        values = {name: name for name in columns} | expressions
+        row = _PARAMETER.sub(lambda parameter: values.get(parameter[1], parameter[0]), self._row)
+        return f"{self._head} SELECT {row} FROM {source} {self._tail}"
 
     def bind(self, rows: Iterable[Row]) -> Iterator[tuple[Statement, Parameters]]:
         """Yield the statements that insert the rows in the given order, with their parameters."""
@@ -44,7 +58,7 @@ def _build(head: str, row: str, tail: str, count: int) -> tuple[Statement, list[
     values = ", ".join(map(template.format, range(count)))
     statement = Statement(f"{head} VALUES {values} {tail}")
     statement.is_reused = count <= _MAX_PREPARED_ROWS
-    return statement, _PARAMETER.findall(values)
+    return statement, [*dict.fromkeys(_PARAMETER.findall(values))]
 
 
 def _split(rows: Iterable[Row]) -> Iterator[list[Row]]:

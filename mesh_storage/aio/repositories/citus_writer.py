@@ -1,0 +1,135 @@
+"""Write through a Citus coordinator, with statements that involve only the workers of their rows."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import itemgetter
+
+from mesh_storage.aio.postgres.shards import load_shard_map
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories.writer import AsyncWriter, Columns, T, other_receivers_error
+from mesh_storage.messaging.handler_call import identify_lease
+from mesh_storage.messaging.sql import ack, delete, enqueue, settle
+from mesh_storage.messaging.sql import sharded as sql
+from mesh_storage.messaging.types import Delivery
+from mesh_storage.nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
+from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.sharding.shard_map import ShardMap
+from mesh_storage.tables.insert_template import InsertTemplate
+
+
+class AsyncCitusWriter(AsyncWriter):
+    """The writer for a distributed database.
+
+    Within a statement, Citus visits the shards in the order of their ids. Rows are therefore sorted by shard and key,
+    so that all processes lock them in the same order, however the rows are divided into statements.
+    """
+
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._transaction = transaction
+
+    async def put_states(self, columns: Columns) -> list[Row]:
+        return await self._write_states(NODE_STATES.put_rows, columns)
+
+    async def merge_states(self, columns: Columns) -> list[Row]:
+        return await self._write_states(MERGE_ROWS, columns)
+
+    async def store_many(self, columns: Columns) -> int:
+        return len(await self._store(sql.STORE, columns))
+
+    async def send(self, values: Parameters, options: Parameters) -> Row | None:
+        if options["receivers"] != [values["to_node"]]:
+            raise other_receivers_error()
+        self._transaction.require_transaction()
+        stored = await self._insert(sql.STORE_AS_QUEUED, [tuple(values.values())])
+        return await self._queue_one(stored[0], options) if stored else None
+
+    async def send_stored(self, values: Parameters, options: Parameters) -> Row | None:
+        self._transaction.require_transaction()
+        stored = await self._mark_queued(values["to_node"], [values["id"]])
+        return await self._queue_one(stored[0], options) if stored else None
+
+    async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
+        self._transaction.require_transaction()
+        stored = await self._store(sql.STORE_AS_QUEUED, columns)
+        return len(await self._queue(sorted(stored, key=lambda row: positions[row[0]]), options))
+
+    async def send_many_stored(self, keys: list[Row], positions: dict[str, int], options: Parameters) -> int:
+        self._transaction.require_transaction()
+        stored: list[Row] = []
+        for receiver, group in groupby(sorted(keys), itemgetter(0)):
+            stored += await self._mark_queued(receiver, [message_id for _, message_id in group])
+        return len(await self._queue(sorted(stored, key=lambda row: positions[row[0]]), options))
+
+    async def fetch_digests(self, columns: Columns) -> list[Row]:
+        keys = {"id": columns["id"], "to_node": sorted(set(columns["to_node"]))}
+        return await self._transaction.fetch_all(sql.SELECT_DIGESTS, keys)
+
+    async def fetch_messages(self, ids: list[str], receivers: set[str]) -> list[Row]:
+        return await self._transaction.fetch_all(sql.MESSAGES_OF, {"id": ids, "to_node": [*receivers]})
+
+    async def has_unique_ids(self) -> bool:
+        return False
+
+    async def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
+        self._transaction.require_transaction()
+        if held := await self._transaction.fetch_all(ack.ACK_ONE, settle.lease(delivery)):
+            await self.record_results([delivery], result)
+        return held
+
+    async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
+        await self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
+
+    async def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+        parameters = {"message_id": message_id}
+        receivers = sorted(await self._transaction.fetch_all(delete.WITHDRAWN_RECEIVERS, parameters))
+        return [(delete.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver}) for (receiver,) in receivers]
+
+    def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:
+        return by_receiver
+
+    def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+        return settle.ONE_RECEIVER, receivers[0]
+
+    async def _write_states(self, insert: InsertTemplate, columns: Columns) -> list[Row]:
+        find = (await self._load_shards()).nodes.find
+        rows = zip(columns["key"], columns["value"], strict=True)
+        return await self._insert(insert, sorted(rows, key=lambda row: (find(row[0]).id, row[0])))
+
+    async def _store(self, insert: InsertTemplate, columns: Columns) -> list[Row]:
+        find = (await self._load_shards()).receivers.find
+        rows = zip(*columns.values(), strict=True)
+        return await self._insert(insert, sorted(rows, key=lambda row: (find(row[2]).id, row[0])))
+
+    async def _mark_queued(self, receiver: str, ids: list[str]) -> list[Row]:
+        return await self._transaction.fetch_all(sql.MARK_QUEUED, {"to_node": receiver, "id": ids})
+
+    async def _queue_one(self, stored: Row, options: Parameters) -> Row:
+        _, timestamp, created_at, receiver = stored
+        key = options.get("key")
+        is_first = True
+        if key is not None:
+            # The coordinator numbers a delivery before it sends the INSERT, so the lock needs an earlier statement.
+            ((_, _, is_first),) = await self._insert(enqueue.LOCK_LANES, [(receiver, key)])
+        ((stored_key,),) = await self._queue([stored], options, is_first=is_first)
+        return timestamp, created_at, key not in (None, stored_key)
+
+    async def _queue(self, stored: list[Row], options: Parameters, *, is_first: bool = True) -> list[Row]:
+        """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
+        common = (options.get("key"), is_first, options["delay"], options["expires"])
+        rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
+        return await self._insert(sql.QUEUE, rows)
+
+    async def _insert(self, insert: InsertTemplate, rows: list[Row]) -> list[Row]:
+        chunks = list(insert.bind(rows))
+        if len(chunks) > 1:
+            self._transaction.require_transaction()
+        returned: list[Row] = []
+        for statement, parameters in chunks:
+            returned += await self._transaction.fetch_all(statement, parameters)
+        return returned
+
+    async def _load_shards(self) -> ShardMap:
+        shards = await load_shard_map(self._transaction)
+        assert shards is not None, "the database is distributed"
+        return shards

@@ -1,0 +1,101 @@
+"""SQL statements that acknowledge leased deliveries. `_acknowledge` is the template of all of them."""
+
+from __future__ import annotations
+
+from mesh_storage.messaging.sql.common import LANES_ARE_LOCKED, statement
+from mesh_storage.messaging.sql.outcomes import insert_outcomes
+from mesh_storage.messaging.sql.settle import IS_HELD, SET_ATTEMPTS, is_of_lease, lease_rows, match_one
+from mesh_storage.postgres.statement import Statement
+from mesh_storage.tables.sql import CLOCK_TIMESTAMP
+
+
+def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = None) -> str:
+    """Return the SQL that deletes leased deliveries, and returns their receivers and message ids.
+
+    Args:
+        held: The USING and WHERE clauses that find the deliveries whose leases are still held.
+        lanes: The query that locks their ordering groups. The rows then also have the key and the sequence number, for
+            `settle.ADVANCE`. Without it, a delivery that has an ordering key is skipped.
+        result: An expression for the result to record, unless it is NULL. A Citus coordinator cannot route this form.
+    """
+    ctes = [] if lanes is None else [f"lanes AS MATERIALIZED ({lanes})"]
+    # The cast keeps a prepared statement valid when `distribute` changes the column's type.
+    columns = "CAST(d.receiver AS text), d.message_id" + (", d.key, d.seq" if lanes else "")
+    may_remove = LANES_ARE_LOCKED if lanes else "d.key IS NULL"
+    sql = f"DELETE FROM mesh_deliveries AS d {held} AND {may_remove} RETURNING {columns}"
+    if result is not None:
+        record = insert_outcomes(CLOCK_TIMESTAMP).render_select(
+            "removed WHERE result IS NOT NULL", "receiver", "message_id", "token", "result", state="'done'"
+        )
+        ctes += [f"removed AS ({sql}, d.token, {result} AS result)", f"recorded AS ({record})"]
+        sql = f"SELECT {columns} FROM removed AS d"
+    return f"WITH {', '.join(ctes)} {sql}" if ctes else sql
+
+
+def _match_many(*more: str, several: bool) -> str:
+    return f"USING {lease_rows(*more, several=several)} WHERE {is_of_lease(several=several)} AND {IS_HELD}"
+
+
+def _lock_lanes(*, several: bool) -> str:
+    """Return the query that locks the ordering groups of leased deliveries before they are removed.
+
+    It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
+    """
+    leases = lease_rows(several=several)
+    condition = f"{is_of_lease(several=several)} AND {IS_HELD}"
+    lanes = f"""
+        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
+        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
+        ORDER BY key COLLATE "C" FOR UPDATE
+    """
+    if several:
+        lanes = f"""
+            SELECT locked.key FROM (
+                SELECT d.receiver, d.key FROM mesh_deliveries AS d, {leases} WHERE {condition} AND d.key IS NOT NULL
+                GROUP BY d.receiver, d.key ORDER BY d.receiver COLLATE "C", d.key COLLATE "C"
+            ) AS held CROSS JOIN LATERAL (
+                SELECT key FROM mesh_delivery_lanes AS lane
+                WHERE lane.receiver = held.receiver AND lane.key = held.key FOR UPDATE
+            ) AS locked
+        """
+    return lanes
+
+
+ACK = {
+    several: statement(_acknowledge(_match_many(several=several), lanes=_lock_lanes(several=several)))
+    for several in (False, True)
+}
+"""Deletes leased deliveries, with or without an ordering key."""
+ACK_WITH_RESULTS = statement(
+    _acknowledge(_match_many("content", several=True), lanes=_lock_lanes(several=True), result="lease.content")
+)
+"""Like `ACK`, and records each `content` that is not NULL as its delivery's result."""
+
+# FORM_ACK
+ACK_UNKEYED = {several: statement(_acknowledge(_match_many(several=several))) for several in (False, True)}
+_ONE = f"WHERE {match_one()}"
+ACK_ONE = statement(_acknowledge(_ONE))
+ACK_ONE_WITH_RESULT = statement(_acknowledge(_ONE, result="CAST(:result AS bytea)"))
+
+
+def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
+    following = match_one("next_", receiver=":next_receiver" if several else ":receiver")
+    counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]
+    return statement(
+        f"""
+        WITH next AS ({SET_ATTEMPTS} WHERE {following} RETURNING 1), acknowledged AS ({_acknowledge(_ONE)})
+        SELECT {", ".join(reversed(counts) if next_first else counts)}
+        """,
+    )
+
+
+ACK_AND_ATTEMPT = {
+    (several, next_first): _ack_and_attempt(several=several, next_first=next_first)
+    for several in (False, True)
+    for next_first in (False, True)
+}
+"""Acknowledges one delivery and increments the attempt count of the next delivery.
+
+The statement returns the row count of each operation. The server locks the two rows in the order in which their counts
+are selected. If `next_first` is True, the next delivery is locked first.
+"""
