@@ -689,6 +689,8 @@ class AsyncMeshStorage(AsyncStorageView):
         if self._pool.observer is not None:
             await call_blocking(self._pool.observer.close)  # This may block while a metrics collection is in progress.
         await self._replicas.close()
+        if (workers := self._executor.shared.workers) is not None:
+            await workers.close()
         await call_blocking(self._finalizer)
         logger.info("storage closed", extra={"event": "close", "server": self._server.kind})
 

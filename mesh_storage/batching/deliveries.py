@@ -22,7 +22,7 @@ from mesh_storage.messaging.sql.ack import ACK_WITH_RESULTS
 from mesh_storage.messaging.sql.claim import claim_each, read_delivery
 from mesh_storage.messaging.sql.sharded import RECORD
 from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_lease, check_receiver
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Step
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables import validation
@@ -31,6 +31,7 @@ from mesh_storage.tables.pagination import MAX_ROWS
 _MAX_DELIVERIES = 100
 """A call for more deliveries gains nothing from a batch, and would delay the other calls."""
 CLAIM_EACH = claim_each(on_shard=False)
+CLAIM_ON_SHARD = claim_each(on_shard=True)
 
 
 class _Claim(Operation):
@@ -38,6 +39,7 @@ class _Claim(Operation):
 
     name = "messages.claim"
     writes = is_sharded = drains_queue = True
+    sharded_by = "receiver"
     weight = 4
     waits_for_rows = False
 
@@ -80,7 +82,10 @@ class _Claim(Operation):
         return shard_map.receivers.find(item[0])
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
-        return batch.on_worker(worker_calls.CLAIM, "receiver")
+        return batch.on_worker(worker_calls.CLAIM, self.sharded_by)
+
+    def convert_for_shard(self, batch: BatchStatement) -> BatchStatement:
+        return batch._replace(statement=CLAIM_ON_SHARD)
 
 
 class _Ack(Operation):
@@ -88,6 +93,7 @@ class _Ack(Operation):
 
     name = "messages.ack"
     writes = is_sharded = drains_queue = True
+    sharded_by = "receiver"
     weight = 4
 
     def batch(self, items: list[Row]) -> BatchStatement | None:
@@ -125,7 +131,7 @@ class _Ack(Operation):
         return shard_map.receivers.find(leases[0][0]) if len(leases) == 1 else None
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
-        batch = batch.on_worker(worker_calls.ACK, "receiver")
+        batch = batch.on_worker(worker_calls.ACK, self.sharded_by)
         if not batch.parameters["content"]:
             return batch
         # The function records no results, and they must commit together with the removal of their deliveries.
@@ -151,12 +157,12 @@ def _leases_of(claims: Row, receiver: object, result: bytes | None) -> dict[Row,
     return leases if len(leases) == len(claims) else {}
 
 
-def _unblock_keys(removed: list[Row]) -> Iterator[tuple[Statement, Parameters]]:
+def _unblock_keys(removed: list[Row]) -> Iterator[Step]:
     if heads := settle_sql.heads(removed):
         yield settle_sql.ADVANCE[settle_sql.SEVERAL_RECEIVERS], sorted_columns(("receiver", "key", "seq"), heads)
 
 
-def _record_results(parameters: Parameters, removed: list[Row]) -> Iterator[tuple[Statement, Parameters]]:
+def _record_results(parameters: Parameters, removed: list[Row]) -> Iterator[Step]:
     held = set(removed)
     leases = zip(*(parameters[name] for name in ("receiver", "message_id", "token", "content")), strict=True)
     return RECORD.bind((*lease[:3], "done", lease[3]) for lease in leases if lease[:2] in held and lease[3] is not None)

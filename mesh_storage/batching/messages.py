@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 
 from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
@@ -14,11 +16,11 @@ from mesh_storage.batching.operation import (
 )
 from mesh_storage.errors import ConflictError
 from mesh_storage.messaging.sql import store as store_sql
-from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, send_each
+from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, OVERTAKEN, send_each
 from mesh_storage.messaging.types import check_times
 from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import UndoLog, mark_written
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables import validation
@@ -29,12 +31,14 @@ Item = tuple[Message, timedelta | None, timedelta | None, str | None]
 _PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")
 _CONTENT = _PARAMETERS.index("content")
 _KEY = _PARAMETERS.index("key")
+_NUMBERED = {keyed: send_each(keyed=keyed, is_numbered=True) for keyed in (False, True)}
 
 
 class _Insert(Operation):
     """An insert of many new messages. The statement skips an existing id, and that call then runs separately."""
 
     writes = is_sharded = True
+    sharded_by = "to_node"
 
     def __init__(self, name: str, statement: Statement, *, is_keyed: bool = False) -> None:
         self.name = name
@@ -73,7 +77,20 @@ class _Insert(Operation):
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         count = 0 if self is _STORE else max(batch.parameters["position"]) + 1
-        return batch.on_worker(worker_calls.SEND, "to_node")._replace(delivery_numbers=count)
+        return batch.on_worker(worker_calls.SEND, self.sharded_by)._replace(delivery_numbers=count)
+
+    def convert_for_shard(self, batch: BatchStatement) -> BatchStatement:
+        if self is _STORE:
+            return batch
+        count = max(batch.parameters["position"]) + 1
+        batch = batch._replace(statement=_NUMBERED[self._is_keyed], delivery_numbers=count)
+        return batch._replace(follow_up=partial(_check_order, batch.parameters)) if self._is_keyed else batch
+
+
+def _check_order(parameters: Parameters, sent: list[Row]) -> Iterator[Step]:
+    receivers = dict(zip(parameters["id"], parameters["to_node"], strict=True))
+    if waiting := [(receivers[message_id], key, seq) for message_id, _, _, key, seq in sent if seq is not None]:
+        yield OVERTAKEN, sorted_columns(("receiver", "key", "seq"), waiting)
 
 
 def _encode(items: list[Item]) -> list[Row]:

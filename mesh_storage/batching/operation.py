@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 
 MAX_VALUE_SIZE = 2**16
@@ -26,10 +26,10 @@ class BatchStatement(NamedTuple):
     """Returns one row per call, given the statement's rows. None means that the call must run separately."""
     needs_transaction: bool = False
     """Whether `split` may raise an error that must roll back the statement."""
-    follow_up: Callable[[list[Row]], Iterable[tuple[Statement, Parameters]]] = lambda _: ()
+    follow_up: Callable[[list[Row]], Iterable[Step]] = lambda _: ()
     """Returns any further statements for the same transaction, given the statement's rows."""
     delivery_numbers: int = 0
-    """How many values of the coordinator's delivery sequence a worker function needs as its parameter `numbers`."""
+    """How many values of the coordinator's delivery sequence a worker needs as its parameter `numbers`."""
 
     def on_worker(self, call: Statement, names: str) -> BatchStatement:
         """Return the batch as a call of a worker function. The parameter `names` holds the receivers or the nodes."""
@@ -45,6 +45,8 @@ class Operation(Protocol):
     """Whether the operation writes. The items of a write batch have distinct ordering keys."""
     is_sharded: bool
     """Whether a distributed database batches the calls by worker, with `find_shard` and `convert_for_worker`."""
+    sharded_by: str = "key"
+    """The parameter of the statement that holds the receivers or the nodes."""
     waits_for_rows: bool = True
     """Whether a write may wait for a row lock."""
     weight: int = 1
@@ -67,6 +69,10 @@ class Operation(Protocol):
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         """Return the equivalent of a batch whose rows are all on one Citus worker."""
+        return batch
+
+    def convert_for_shard(self, batch: BatchStatement) -> BatchStatement:
+        """Return the equivalent of a batch whose rows are all in one shard, apart from the names of the tables."""
         return batch
 
 

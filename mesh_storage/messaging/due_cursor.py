@@ -8,11 +8,12 @@ transactions, and goes back to the start of each one when it ends.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 
 from mesh_storage.messaging.sql.common import statement
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
-from mesh_storage.postgres.statement import Parameters, Row
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 
 MAX_NAMES = 20_000
 """The maximum number of new deliveries that one poll reads, and of receivers that it looks up."""
@@ -24,25 +25,37 @@ POSITION = """
     statement_timestamp(), pg_postmaster_start_time(), CAST(pg_current_snapshot() AS text),
     age(CAST(pg_snapshot_xmax(pg_current_snapshot()) AS xid))
 """
-POLL = statement(
-    f"""
-    SELECT {POSITION},
-        ARRAY(
-            SELECT receiver FROM mesh_deliveries
-            WHERE {STATE_OF_LISTS} IN ('queued', 'leased')
+
+
+def build_poll(tables: Mapping[str, str]) -> Statement:
+    """Return the query for the receivers of deliveries that became due since `floor`, or are due for given receivers.
+
+    `tables` maps each table of deliveries to the condition that it stores the receiver `name`.
+    """
+    recent = " UNION ALL ".join(
+        f"""(
+            SELECT CAST(receiver AS text) FROM {table} WHERE {STATE_OF_LISTS} IN ('queued', 'leased')
             AND available_at >= (SELECT :floor) AND available_at <= (SELECT statement_timestamp())
             ORDER BY available_at, seq LIMIT (SELECT {MAX_NAMES})
-        ),
-        ARRAY(
-            SELECT name FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
-                SELECT FROM mesh_deliveries
-                WHERE receiver = name AND state IN ('queued', 'leased') AND available_at <= statement_timestamp()
-                ORDER BY available_at, seq LIMIT (SELECT 1000)
-            ) AS due
-        )
-    """
-)
-"""Selects the receiver of each delivery that became due since `floor`, and of each due delivery of given receivers."""
+        )"""
+        for table in tables
+    )
+    looked_up = " UNION ALL ".join(
+        f"""
+        SELECT name FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
+            SELECT FROM {table}
+            WHERE receiver = name AND state IN ('queued', 'leased') AND available_at <= statement_timestamp()
+            ORDER BY available_at, seq LIMIT (SELECT 1000)
+        ) AS due WHERE {stores_name}
+        """
+        for table, stores_name in tables.items()
+    )
+    if len(tables) > 1:
+        recent += f" LIMIT {MAX_NAMES}"
+    return statement(f"SELECT {POSITION}, ARRAY({recent}), ARRAY({looked_up})")
+
+
+POLL = build_poll({"mesh_deliveries": "true"})
 
 
 class DueCursor:

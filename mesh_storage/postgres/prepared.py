@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 import psycopg
 from psycopg import capabilities, generators
-from psycopg.abc import AdaptContext, PQGen
+from psycopg.abc import AdaptContext, Buffer, PQGen
 from psycopg.adapt import Transformer
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
@@ -89,10 +90,15 @@ class Prepared:
                 result.clear()
 
 
-def pipeline_result(pgconn: PGconn) -> PQGen[tuple[PGresult, bool]]:
+BoundStatement = tuple[Prepared, bytes, Sequence[Buffer | None]]
+"""A prepared statement, its name on the server and its encoded parameters."""
+
+
+def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQGen[tuple[PGresult, bool]]:
     """Read all results of a pipeline, and return the first error, or the last result if there is no error.
 
-    The second return value is true if the returned result belongs to the pipeline's last statement.
+    The second return value is true if the returned result belongs to the pipeline's last statement. The results before
+    it are appended to `earlier`.
     """
     yield from generators.send(pgconn)
     (decisive,) = yield from generators.fetch_many(pgconn)
@@ -109,4 +115,6 @@ def pipeline_result(pgconn: PGconn) -> PQGen[tuple[PGresult, bool]]:
         if decisive.status == _ERROR:
             is_last = False
         else:
+            if earlier is not None:
+                earlier.append(decisive)
             decisive = result

@@ -15,6 +15,7 @@ from mesh_storage.models.base import Base
 
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
+Step = tuple["Statement", Parameters]
 Identity = tuple[Any, ...]
 """The primary key values of a row, in the form that a session's identity map uses."""
 IdentitiesOf = Callable[[Sequence[Row]], Sequence[Identity]]
@@ -133,6 +134,11 @@ class Statement:
         changed.is_callers = True
         changed.is_reused = False
         return changed
+
+    def with_tables(self, names: Mapping[str, str]) -> Statement:
+        """Return a copy that uses other tables. `names` maps the name of each table to the SQL of its replacement."""
+        sql = re.sub(r"\w+", lambda word: names.get(word[0], word[0]).replace(":", r"\:"), self._text)
+        return Statement(sql, planned_by_length=self._planned_by_length, **self._types)
 
     def _placeholder(self, parameter: re.Match[str]) -> str:
         name = parameter[1]

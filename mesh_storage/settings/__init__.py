@@ -132,6 +132,9 @@ class Settings(_Checked):
     """Whether concurrent direct calls are combined into one statement. With True, they are combined unless an
     engine or pool listener could set per-caller state. With "always", they are combined regardless of listeners. See
     docs/semantics.md."""
+    citus_direct: bool = False
+    """Whether batched calls and long polls connect to the Citus workers, instead of passing through the coordinator.
+    It requires Citus 13, and has no effect unless the database is distributed. See docs/citus.md."""
     slow_unit_of_work: Seconds = default_seconds(1.0)
     """Threshold in seconds for logging slow units of work; 0 to disable."""
 

@@ -1,6 +1,7 @@
 """Find the shard and the worker of a receiver or a node, without asking the server for each name.
 
-The map is only used to group and sort rows. Citus still routes every row, so an outdated map cannot misplace one.
+The map is only used to group and sort rows. Citus routes every row, or the worker checks it, so an outdated map cannot
+misplace one.
 """
 
 from __future__ import annotations

@@ -691,6 +691,8 @@ class MeshStorage(StorageView):
         if self._pool.observer is not None:
             call_blocking(self._pool.observer.close)  # This may block while a metrics collection is in progress.
         self._replicas.close()
+        if (workers := self._executor.shared.workers) is not None:
+            workers.close()
         call_blocking(self._finalizer)
         logger.info("storage closed", extra={"event": "close", "server": self._server.kind})
 

@@ -47,6 +47,9 @@ class Citus:
         }
         if query.startswith("-- create the worker functions"):
             return "CREATE FUNCTION mesh_worker_poll() RETURNS int RETURN 1"
+        if query.startswith("-- create the shard guard"):
+            names = ("mesh_guard_shards", "mesh_session_identity")
+            return "; ".join(f"CREATE FUNCTION {name}() RETURNS int RETURN 1" for name in names)
         if query.startswith("SELECT FROM pg_extension"):
             return "SELECT"
         for part, rows in answers.items():

@@ -19,13 +19,14 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention_sql, schema
-from mesh_storage.batching.deliveries import CLAIM_EACH
+from mesh_storage.batching.deliveries import CLAIM_EACH, CLAIM_ON_SHARD
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql import ack as ack_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
+from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.sql.settle import SEVERAL_RECEIVERS
 from mesh_storage.models import table_names
@@ -64,7 +65,8 @@ ONE_SERVER = (
         discard_sql.RELEASE[SEVERAL_RECEIVERS],
     ),
     *(discard_sql.DISCARD_EXPIRED[SEVERAL_RECEIVERS], discard_sql.DISCARD_ORPHANED[SEVERAL_RECEIVERS]),
-    *(CLAIM_EACH, ack_sql.ACK_WITH_RESULTS, delete_sql.WITHDRAW),
+    outcomes.WRITABLE[SEVERAL_RECEIVERS],
+    *(CLAIM_EACH, CLAIM_ON_SHARD, ack_sql.ACK_WITH_RESULTS, delete_sql.WITHDRAW),
     *(delete_sql.DELETE.single_server, delete_sql.DELETE_UNDELIVERED.single_server),
 )
 DELIVERIES = """'"public"."mesh_deliveries"'"""

@@ -32,6 +32,7 @@ from tests.support.schema_helpers import acting_as, execute, new_role, rows
 pytestmark = pytest.mark.one_server  # These tests distribute the database themselves.
 LACKING_HERE = "the citus extension is not installed"
 MESSAGES = """'"public"."mesh_messages"'"""
+OUTCOMES = """'"public"."mesh_outcomes"'"""
 DELIVERIES = """'"public"."mesh_deliveries"'"""
 
 
@@ -53,9 +54,10 @@ def test_distribute_reports_missing_citus_extension_and_changes_nothing(
     assert any(each.startswith(LACKING_HERE) for each in planned.lacking)
     assert planned.statements[0].startswith("CREATE UNIQUE INDEX CONCURRENTLY mesh_messages_to_node_id_key")
     assert [each for each in planned.statements if "create_distributed_table_concurrently" in each] == [
-        f"SELECT create_distributed_table_concurrently({MESSAGES}, 'to_node', colocate_with => {DELIVERIES})"
+        f"SELECT create_distributed_table_concurrently({MESSAGES}, 'to_node', colocate_with => {DELIVERIES})",
+        f"SELECT create_distributed_table_concurrently({OUTCOMES}, 'receiver', colocate_with => {DELIVERIES})",
     ]
-    assert len([each for each in planned.statements if "citus_add_local_table_to_metadata" in each]) == len(LOCAL)
+    assert len([each for each in planned.statements if "citus_add_local_table_to_metadata" in each]) == len(LOCAL) + 1
     assert main(["distribute", "--dry-run", "--url", mesh_storage_url]) == Exit.CONFIGURATION
     said = capsys.readouterr().out
     assert all(f"  {each}\n" in said for each in distribution.CHANGES)
@@ -95,7 +97,7 @@ def test_distribute_ignores_configured_timeouts_and_uses_own_lock_timeout(
 
 
 def test_distribute_skips_tables_that_are_already_distributed(mesh_storage_url: str, citus: Citus) -> None:
-    citus.methods = {"mesh_messages": "h", "mesh_state": "n"}
+    citus.methods = {"mesh_messages": "h", "mesh_outcomes": "h", "mesh_state": "n"}
     made = schema.distribute(mesh_storage_url, apply=False)
     assert not made.lacking
     assert not [each for each in made.statements if "_concurrently('" in each]

@@ -17,8 +17,8 @@ from mesh_storage.aio.direct.batch_sender import AsyncBatchSender
 from mesh_storage.aio.direct.call import AsyncCall, Outcome
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.direct.key_order import AsyncKeyOrder
+from mesh_storage.aio.direct.worker_slots import AsyncWorkerRoute
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.batching.operation import Operation
 from mesh_storage.errors import Committed, UnavailableError
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -50,9 +50,9 @@ class AsyncBatchQueue:
         lock: threading.Lock,
         keys: AsyncKeyOrder,
         in_flight: AsyncInFlight,
-        worker_slots: AsyncFairSemaphore | None,
+        route: AsyncWorkerRoute | None,
     ) -> None:
-        self._worker_slots = worker_slots
+        self._route = route
         self._pool = pool
         self._operation = operation
         self._options = options
@@ -60,7 +60,7 @@ class AsyncBatchQueue:
         self._keys = keys
         self._in_flight = in_flight
         self._max_size = MAX_BATCH_SIZE * operation.weight
-        self._usual_senders = self._max_senders = 2 if operation.writes and worker_slots is None else 1
+        self._usual_senders = self._max_senders = 2 if operation.writes and route is None else 1
         """With two batches in flight, the client prepares one batch while the server commits the other. Reads have no
         commit to wait for, and gain more from larger batches. So does a Citus coordinator, whose cost is per batch."""
         self._waiting = OrderedDict[AsyncCall, None]()
@@ -88,7 +88,7 @@ class AsyncBatchQueue:
     # Senders
 
     def _start_sender(self) -> None:
-        sender = AsyncBatchSender(self._pool, self._operation, self._options, self._finish, self._worker_slots)
+        sender = AsyncBatchSender(self._pool, self._operation, self._options, self._finish, self._route)
         try:
             with self._lock:
                 if self._collector is not None or len(self.senders) >= self._max_senders or not self._waiting:
@@ -117,7 +117,7 @@ class AsyncBatchQueue:
             taken = [self._waiting.popitem(last=False)[0] for _ in range(min(len(self._waiting), self._max_size))]
             calls = [call for call in taken if not call.is_done]
             # Several calls for one key need a transaction block, in which Citus does not delegate to a worker.
-            room = MAX_BATCH_SIZE if self._worker_slots is None else 0
+            room = MAX_BATCH_SIZE if self._route is None else 0
             for first in [call for call in calls if call.key is not None and len(self._keys.calls(call.key)) > 1]:
                 followers = self._keys.followers(first, room)
                 room -= len(followers)

@@ -1,7 +1,8 @@
 """Send a batch, and isolate the calls that make it fail.
 
 If the server rejects a batch, each half is sent again. A single call that is still rejected runs separately, so that
-its caller gets the exact error, or waits for a row lock without delaying other callers.
+its caller gets the exact error, or waits for a row lock without delaying other callers. If a worker rejects a
+batch that was sent to it directly, the whole batch goes to the coordinator first.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from mesh_storage.aio.direct.call import AsyncCall, Outcome, copy_error
-from mesh_storage.aio.direct.worker_slots import NO_FREE_SLOT
+from mesh_storage.aio.direct.shard_batch import AsyncShardBatch
+from mesh_storage.aio.direct.worker_slots import NO_FREE_SLOT, AsyncWorkerRoute
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.postgres.worker_pools import AsyncWorkerLink
 from mesh_storage.batching.operation import BatchStatement, Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row
@@ -45,11 +47,11 @@ class AsyncBatchSender:
         operation: Operation,
         options: TransactionOptions,
         finish: Callable[[AsyncBatchSender, list[AsyncCall], Sequence[Outcome | None]], None],
-        worker_slots: AsyncFairSemaphore | None,
+        route: AsyncWorkerRoute | None,
     ) -> None:
-        self._worker_slots = worker_slots
-        """If the batches go to a Citus worker, the connections that all batches for this worker may use."""
-        self._must_finish = worker_slots is not None and options.autocommit
+        self._route = route
+        self._direct = None if route is None else route.direct
+        self._must_finish = route is not None and options.autocommit
         """A stalled worker would still commit a cancelled batch later, and leak leases or overwrite newer values."""
         self._pool = pool
         self._operation = operation
@@ -62,24 +64,35 @@ class AsyncBatchSender:
 
     async def send(self, take: Callable[[], list[AsyncCall]]) -> None:
         """Acquire a connection, and then send the calls that `take` returns. Calls may join the batch until then."""
-        slots = self._worker_slots
-        if slots is not None and not (slots.try_acquire() or await slots.acquire(self._pool.timeout)):
+        if self._route is None:
+            await self._send(take, _LOCK_TIMEOUT_MS)
+            return
+        worker, slots, direct = self._route
+        if not (slots.try_acquire() or await slots.acquire(self._pool.timeout)):
             self._fail(take(), UnavailableError(NO_FREE_SLOT))
             return
         try:
-            await self._send(take, _LOCK_TIMEOUT_MS)
+            link = None if direct is None else await direct.find(worker)
+        except MeshStorageError as error:
+            self._fail(take(), error)
+        else:
+            await self._send(take, _LOCK_TIMEOUT_MS, link)
         finally:
-            if slots is not None:
-                slots.release()
+            slots.release()
 
-    async def _send(self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int) -> None:
+    async def _send(
+        self, take: Callable[[], list[AsyncCall]], lock_timeout_ms: int, link: AsyncWorkerLink | None = None
+    ) -> None:
         if not self._pool.listeners.allow_sharing():  # A listener was registered while the calls were queued.
             self._hand_back(take(), "separate")
             return
         try:
-            transaction = await self._pool.acquire(self._options)
+            transaction = await (self._pool if link is None else link.pool).acquire(self._options)
         except MeshStorageError as error:
-            self._fail(take(), error)
+            if link is None:
+                self._fail(take(), error)
+            else:
+                await self._fall_back(link, take, error)
             return
         calls: list[AsyncCall] = []
         outcomes: Sequence[Outcome] | None = None
@@ -91,23 +104,28 @@ class AsyncBatchSender:
                     if reason := await self._reason_against(transaction, calls):
                         self._hand_back(calls, reason)
                         calls = []
-                    outcomes = await self._execute(transaction, calls, lock_timeout_ms)
+                    outcomes = await self._execute(transaction, calls, lock_timeout_ms, link)
                     await transaction.commit()
                 finally:
                     self._forget_connection()
         except Exception as error:  # noqa: BLE001 - reported to the callers
             failure = error
         else:
-            if self._pool.observer is not None and (size := sum(isinstance(outcome, tuple) for outcome in outcomes)):
-                self._pool.observer.count_batch(self._operation.name, size)
-            self._report(self, calls, outcomes)
+            self._succeed(calls, outcomes)
             return
         if transaction.autocommitted != "no":
             failure = with_outcome(failure, transaction.autocommitted)
-        if isinstance(failure, MeshStorageError) and self._affects_all(failure):
+        if link is not None and getattr(failure, "committed", "no") == "no":
+            await self._fall_back(link, partial(self._without_abandoned, calls), failure)
+        elif isinstance(failure, MeshStorageError) and self._affects_all(failure):
             self._fail(calls, failure, outcomes)
         else:
             await self._recover(calls, failure, lock_timeout_ms)
+
+    async def _fall_back(self, link: AsyncWorkerLink, take: Callable[[], list[AsyncCall]], error: Exception) -> None:
+        """Send calls through the coordinator, after a direct attempt that certainly committed nothing."""
+        link.note_failure(error)
+        await self._send(take, _LOCK_TIMEOUT_MS)
 
     def abort(self) -> None:
         """Cancel the running statement from another thread or task."""
@@ -125,23 +143,29 @@ class AsyncBatchSender:
         # Give up on an unresponsive server when the last caller does.
         if calls and calls[0].deadline is not None and not self._must_finish:
             transaction.connection.deadline = max(call.deadline or 0.0 for call in calls)
-        if self._operation.is_sharded and await load_shard_map(transaction) and self._worker_slots is None:
+        needs_map = self._operation.is_sharded and transaction.pool is self._pool
+        if needs_map and await load_shard_map(transaction) and self._route is None:
             return "sharded"
         return None if self._pool.listeners.allow_sharing() else "separate"
 
-    async def _execute(self, transaction: AsyncTransaction, calls: list[AsyncCall], wait_ms: int) -> Sequence[Outcome]:
+    async def _execute(
+        self, transaction: AsyncTransaction, calls: list[AsyncCall], wait_ms: int, link: AsyncWorkerLink | None
+    ) -> Sequence[Outcome]:
         if not calls:
             return []
+        if link is not None and self._direct is not None:
+            on_shards = AsyncShardBatch(link.layout, self._operation, [call.item for call in calls])
+            return ["separate" if row is None else row for row in await on_shards.run(transaction, self._direct)]
         if _is_follower(calls[-1]):
             return await self._execute_in_rounds(transaction, calls, wait_ms)
         batch = self._operation.batch([call.item for call in calls])
         if batch is None:
             return ["separate" for _ in calls]
-        if self._worker_slots is not None:
+        if self._route is not None:
             batch = await self._convert_for_worker(transaction, batch, wait_ms)
         if batch.needs_transaction:
             transaction.require_transaction()
-        if self._operation.writes and self._operation.waits_for_rows and self._worker_slots is None:
+        if self._operation.writes and self._operation.waits_for_rows and self._route is None:
             transaction.limit_lock_waits(wait_ms)
         rows = await transaction.fetch_all(batch.statement, batch.parameters)
         for follow_up in batch.follow_up(rows):
@@ -156,6 +180,7 @@ class AsyncBatchSender:
         if batch.delivery_numbers:
             ((numbers,),) = await transaction.fetch_all(DELIVERY_NUMBERS, {"count": batch.delivery_numbers})
             parameters["numbers"] = numbers
+            self._pool.delivery_numbers.discard()
         return batch._replace(parameters=parameters)
 
     async def _execute_in_rounds(
@@ -219,7 +244,7 @@ class AsyncBatchSender:
     async def _wait_for_tables(self, calls: list[AsyncCall]) -> None:
         """Wait for any table lock by executing the statement for no rows. Each half would fail on such a lock."""
         batch = self._operation.batch([call.item for call in calls])
-        if batch is None or self._worker_slots is not None:  # Without rows, a worker function locks nothing.
+        if batch is None or self._route is not None:  # Without rows, a worker function locks nothing.
             return
         async with await self._pool.acquire(TransactionOptions()) as transaction:
             try:
@@ -243,6 +268,11 @@ class AsyncBatchSender:
     def _hand_back(self, calls: list[AsyncCall], reason: Outcome) -> None:
         calls = self._without_followers(calls)
         self._report(self, calls, [reason for _ in calls])
+
+    def _succeed(self, calls: list[AsyncCall], outcomes: Sequence[Outcome]) -> None:
+        if self._pool.observer is not None and (size := sum(isinstance(outcome, tuple) for outcome in outcomes)):
+            self._pool.observer.count_batch(self._operation.name, size)
+        self._report(self, calls, outcomes)
 
     def _fail(self, calls: list[AsyncCall], error: MeshStorageError, outcomes: Sequence[Outcome] | None = None) -> None:
         """Report an error to the calls that it affects. `outcomes` is given if only the commit has failed."""

@@ -13,9 +13,10 @@ from mesh_storage.aio.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
 from mesh_storage.aio.direct.call import AsyncCall, SharedFailure, copy_error
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.direct.key_order import AsyncKeyOrder
-from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots
+from mesh_storage.aio.direct.worker_slots import AsyncWorkerRoute, AsyncWorkerSlots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
+from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.batching.methods import BatchedMethods
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row
@@ -38,10 +39,13 @@ _KEY_CHECK_INTERVAL_S = 1.0
 class AsyncBatcher:
     """Combines the concurrent direct calls of one storage and of its views."""
 
-    def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight, settings: Settings) -> None:
+    def __init__(
+        self, pool: AsyncPool, in_flight: AsyncInFlight, settings: Settings, workers: AsyncWorkerPools | None
+    ) -> None:
         self.methods = BatchedMethods(pool.sessions)
         self._pool = pool
         self._in_flight = in_flight
+        self._workers = workers
         self._worker_slots = AsyncWorkerSlots(pool)
         self._lock_timeout = settings.lock_timeout or YEAR_S
         self._statement_timeout = settings.statement_timeout or YEAR_S
@@ -247,9 +251,10 @@ class AsyncBatcher:
         # delegates only in autocommit mode, so a worker's batch outlives its callers' deadlines instead.
         may_leak = given.timeout is not None and call.operation.drains_queue and worker is None
         autocommit = writes and given.autocommit and not may_leak
-        slots = None if worker is None else self._worker_slots.get(worker)
+        direct = self._workers if writes else None
+        route = None if worker is None else AsyncWorkerRoute(worker, self._worker_slots.get(worker), direct)
         options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
-        return AsyncBatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, slots)
+        return AsyncBatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, route)
 
 
 def max_bypassing(pool_size: int) -> int:

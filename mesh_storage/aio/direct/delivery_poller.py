@@ -21,6 +21,7 @@ from mesh_storage.aio.concurrency import AsyncAlarms, AsyncSignal, start_detache
 from mesh_storage.aio.direct.due_query import AsyncDueQuery
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.postgres.pool import AsyncPool
+from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.messaging.due_hint import CallerScope, ChecksumIndex
 from mesh_storage.messaging.poll_budget import PollBudget
 from mesh_storage.sharding.shard_map import Placement
@@ -62,7 +63,8 @@ class AsyncWaitingClaim(AsyncSignal):
 class AsyncDeliveryPoller:
     """Polls for due deliveries on behalf of all waiting callers of one storage."""
 
-    def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight) -> None:
+    def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight, workers: AsyncWorkerPools | None) -> None:
+        self._workers = workers
         self._pool = pool
         self._in_flight = in_flight
         self.has_ended = False
@@ -245,13 +247,16 @@ class AsyncDeliveryPoller:
         """Pass the unchecked receivers on to their workers' queries, and start the queries that are new."""
         started: dict[int, AsyncDueQuery] = {}
         with self._lock:
+            direct = self._workers if self._query.checksums is None else None  # A hint must not pass any listener.
             if self._placement is None or self._placement.shards != placement.shards:
                 self._placement = placement
                 self._worker_queries = {}
                 self._query.unchecked.update(dict.fromkeys(self._waiters))
             for worker, names in placement.group(self._query.unchecked).items():
                 if worker not in self._worker_queries:
-                    started[worker] = AsyncDueQuery(self._query.pool, self._lock, self._waiters, anchor=names[0])
+                    started[worker] = AsyncDueQuery(
+                        self._query.pool, self._lock, self._waiters, names[0], direct=direct
+                    )
                     self._worker_queries[worker] = started[worker]
                 self._worker_queries[worker].unchecked.update(dict.fromkeys(names))
             self._query.unchecked.clear()

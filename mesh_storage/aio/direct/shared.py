@@ -5,10 +5,11 @@ from __future__ import annotations
 from mesh_storage.aio.direct.batcher import AsyncBatcher
 from mesh_storage.aio.direct.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
-from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots
+from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots, count_slots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
+from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.settings import Settings
 
 
@@ -19,8 +20,10 @@ class AsyncSharedState:
         self.pool = pool
         self.replicas = replicas
         self.in_flight = AsyncInFlight()
-        self.batcher = AsyncBatcher(pool, self.in_flight, settings) if settings.auto_batch else None
-        self.poller = AsyncDeliveryPoller(pool, self.in_flight)
+        per_worker = count_slots(pool.size) + 1  # The long polls share one more connection.
+        self.workers = AsyncWorkerPools(pool, settings, per_worker) if settings.citus_direct else None
+        self.batcher = AsyncBatcher(pool, self.in_flight, settings, self.workers) if settings.auto_batch else None
+        self.poller = AsyncDeliveryPoller(pool, self.in_flight, self.workers)
         self.releases = AsyncFairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
         self.worker_slots = AsyncWorkerSlots(pool)

@@ -5,13 +5,30 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
+from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
 from mesh_storage.util.fork_safety import renew_after_fork
 
 NO_FREE_SLOT = "the call was not sent, because its Citus worker is busy or not responding; check health() and pool_size"
+
+
+def count_slots(pool_size: int) -> int:
+    """Return how many batches, and how many other direct calls, may run for one worker at a time."""
+    return max(1, pool_size // 3)
+
+
+class AsyncWorkerRoute(NamedTuple):
+    """How batches reach one worker."""
+
+    worker: int
+    slots: AsyncFairSemaphore
+    """The connections that all batches for this worker may use."""
+    direct: AsyncWorkerPools | None
+    """The direct connections, or None if the batches always pass through the coordinator."""
 
 
 class AsyncWorkerSlots:
@@ -28,7 +45,7 @@ class AsyncWorkerSlots:
 
     def get(self, worker: int) -> AsyncFairSemaphore:
         """Return the slots of one worker."""
-        return self._semaphores.setdefault(worker, AsyncFairSemaphore(max(1, self._pool.size // 3)))
+        return self._semaphores.setdefault(worker, AsyncFairSemaphore(count_slots(self._pool.size)))
 
     @asynccontextmanager
     async def hold(self, worker: int, timeout: float | None) -> AsyncGenerator[None]:

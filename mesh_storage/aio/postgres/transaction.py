@@ -34,7 +34,7 @@ from mesh_storage.errors import (
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.postgres.events.listeners import Listeners
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.postgres.transaction.error_mapping import (
     DRIVER_ERRORS,
     classify_error,
@@ -160,7 +160,7 @@ class AsyncTransaction:
                 self.options.check_writable()
             self._changes_versions |= statement.changes_versions
             if not self.needs_begin and self.is_reusable():
-                return await self._autocommit(statement, parameters)
+                return await self._autocommit(self.connection.run, statement, parameters, self._autocommit_prefix)
         if self.session is not None:
             await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
@@ -180,14 +180,14 @@ class AsyncTransaction:
             self.connection.affected = affected
         return rows
 
-    async def _autocommit(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
+    async def _autocommit(self, write: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
         connection = self.connection
         before = self.autocommitted
         is_overdue = connection.deadline is not None and connection.is_overdue  # If so, `perform` sends nothing.
         connection.is_withheld = False
         try:
-            rows = await self.perform(connection.run, statement, parameters, self._autocommit_prefix)
+            rows = await self.perform(write, *args)
         except MeshStorageError as error:
             if connection.unreplicated:
                 self.autocommitted = "locally"
@@ -207,6 +207,16 @@ class AsyncTransaction:
         if len(parameter_sets) == 1:
             return [first]
         return [first, *await self.perform(self.connection.run_each, statement, parameter_sets[1:])]
+
+    async def fetch_together(self, steps: list[Step]) -> list[list[Row]]:
+        """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
+        bound = None if self._emits_events else self.connection.bind_prepared(steps)
+        if bound is None:
+            self.require_transaction()
+            return [await self.fetch_all(*step) for step in steps]
+        if self.needs_begin:
+            return await self.perform(self.connection.run_together, bound, await self.perform(self.begin_commands))
+        return await self._autocommit(self.connection.run_together, bound, self._autocommit_prefix)
 
     async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
         """Execute a statement that returns at most one row, and return that row."""

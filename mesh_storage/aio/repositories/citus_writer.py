@@ -13,7 +13,7 @@ from mesh_storage.messaging.sql import ack, delete, enqueue, settle
 from mesh_storage.messaging.sql import sharded as sql
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Step
 from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.tables.insert_template import InsertTemplate
 
@@ -80,7 +80,7 @@ class AsyncCitusWriter(AsyncWriter):
     async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
         await self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
 
-    async def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+    async def plan_withdrawal(self, message_id: str) -> list[Step]:
         parameters = {"message_id": message_id}
         receivers = sorted(await self._transaction.fetch_all(delete.WITHDRAWN_RECEIVERS, parameters))
         return [(delete.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver}) for (receiver,) in receivers]
@@ -118,7 +118,9 @@ class AsyncCitusWriter(AsyncWriter):
         """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
         common = (options.get("key"), is_first, options["delay"], options["expires"])
         rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
-        return await self._insert(sql.QUEUE, rows)
+        queued = await self._insert(sql.QUEUE, rows)
+        self._transaction.pool.delivery_numbers.discard()
+        return queued
 
     async def _insert(self, insert: InsertTemplate, rows: list[Row]) -> list[Row]:
         chunks = list(insert.bind(rows))

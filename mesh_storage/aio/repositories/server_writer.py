@@ -10,7 +10,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.messaging.sql import ack, claim, delete, enqueue, outcomes, settle, store
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.sharding.shard_map import IS_DISTRIBUTED
 
 
@@ -69,7 +69,7 @@ class AsyncServerWriter(AsyncWriter):
         outcome: Parameters = {**outcomes.claims(deliveries), "at": [], "state": "done", "result": result}
         await self._transaction.execute(outcomes.KEEP, outcome)
 
-    async def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+    async def plan_withdrawal(self, message_id: str) -> list[Step]:
         return [(delete.WITHDRAW, {"message_id": message_id})]
 
     def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:

@@ -7,7 +7,7 @@ from typing import Any, Protocol, TypeVar
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.enqueue import NO_SUCH_KEY
 from mesh_storage.messaging.types import Delivery
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Step
 
 T = TypeVar("T")
 Columns = dict[str, list[Any]]
@@ -64,7 +64,7 @@ class AsyncWriter(Protocol):
         """Store the result of deliveries that this transaction has acknowledged."""
         ...
 
-    async def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+    async def plan_withdrawal(self, message_id: str) -> list[Step]:
         """Return the statements that cancel a message's deliveries."""
         ...
 

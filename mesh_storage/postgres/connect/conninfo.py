@@ -93,6 +93,12 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
     return replicas, url.get("load_balance_hosts") == "disable"
 
 
+def worker_arguments(settings: Settings, host: str, port: int, database: str) -> dict[str, Any]:
+    """Return the `psycopg.connect` arguments for a Citus worker, with the credentials of the coordinator's URL."""
+    inherited = {name: value for name, value in login(settings).items() if name not in _HOST_PARAMETERS}
+    return _complete(settings, inherited | _REPLICA_OVERRIDES | {"host": host, "port": str(port), "dbname": database})
+
+
 def _complete(settings: Settings, arguments: dict[str, Any]) -> dict[str, Any]:
     complete = arguments | session_arguments(settings, arguments, _libpq_defaults(arguments))
     if settings.password_provider is not None:

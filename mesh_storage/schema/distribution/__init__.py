@@ -34,6 +34,9 @@ __all__ = [
 
 logger = logging.getLogger("mesh_storage")
 
+_RESULTS_MOVE = (
+    "results move to the workers, which version 0.3.0 and earlier do not support: upgrade all services first"
+)
 CHANGES = (
     "message ids are unique only per receiver, no longer across all messages",
     "a message can be sent only to its to_node, not to other receivers",
@@ -42,6 +45,7 @@ CHANGES = (
     "backup and restore are no longer supported",
     "snapshots and serializable isolation apply within each worker, not across workers",
     "distribution can be undone only by stopping the services and copying the rows into a new database",
+    _RESULTS_MOVE,
 )
 """The behavior changes that distribution causes; see docs/citus.md."""
 
@@ -71,7 +75,7 @@ class Distribution:
 
 
 def distribute(url: str | Settings | None = None, *, apply: bool = True) -> Distribution:
-    """Shard the message, delivery and node state tables across the Citus workers.
+    """Shard the message, delivery, result and node state tables across the Citus workers.
 
     The work is done in steps while other sessions keep running. Completed steps are skipped, so after a failure you can
     call this function again to resume. Connect to the coordinator as the table owner.
@@ -119,7 +123,7 @@ def distribute_server(server: Server, *, apply: bool) -> Distribution:
             for step in steps:
                 logger.info("distributing", extra={"event": "distribute", "statement": summarize(step[-1])})
                 _run_step(connection, step, catalog)
-        return Distribution(steps, lacking, CHANGES)
+        return Distribution(steps, lacking, (_RESULTS_MOVE,) if catalog.left == [plan.OUTCOMES] else CHANGES)
 
 
 def check_on_one_server(connection: Driver) -> None:

@@ -19,8 +19,17 @@ from mesh_storage.schema.triggers.library_tables import (
 
 MESSAGES = "mesh_messages"
 LANES = "mesh_delivery_lanes"
-COLUMNS: Mapping[str, str] = {MESSAGES: "to_node", DELIVERIES: "receiver", LANES: "receiver", NODE_STATES: "node_id"}
+OUTCOMES = "mesh_outcomes"
+COLUMNS: Mapping[str, str] = {
+    MESSAGES: "to_node",
+    DELIVERIES: "receiver",
+    LANES: "receiver",
+    NODE_STATES: "node_id",
+    OUTCOMES: "receiver",
+}
 """The distributed tables and their distribution columns. All other tables stay on the coordinator."""
+COPIED_ONLINE = (MESSAGES, OUTCOMES)
+"""The tables that grow with the history, and are therefore copied by logical replication."""
 LOCAL = tuple(name for name in table_names.TABLES if name not in COLUMNS)
 """The tables that stay on the coordinator. They are added to the Citus metadata so that commits are atomic across all
 tables."""
@@ -56,6 +65,10 @@ _ID_INDEX = "mesh_messages_id_idx"
 _INDEXES = """
     SELECT relname, indisvalid FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid WHERE indrelid = {}::oid
 """
+_FUNCTIONS = {
+    frozen_sql.SHARD_GUARD: ("shard guard", ["mesh_guard_shards", "mesh_session_identity"]),
+    frozen_sql.WORKER_FUNCTIONS: ("worker functions", ["mesh_worker_poll"]),
+}
 _HAS_NAME_TRIGGER = f"SELECT FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND tgname = '{NAME_TRIGGER}'"
 
 
@@ -71,9 +84,9 @@ class Catalog:
         """The tables that have not been distributed yet."""
         self.old_key: str | None = value(connection, _OLD_KEY.format(self.oids[MESSAGES]))
         """The name of the `mesh_messages` primary key, or None if the key already includes the receiver."""
-        types = dict(rows(connection, _TYPES.format(self.columns([MESSAGES, DELIVERIES, LANES]))))
+        types = dict(rows(connection, _TYPES.format(self.columns([MESSAGES, DELIVERIES, LANES, OUTCOMES]))))
         self.receiver_type = types[MESSAGES]
-        self.retyped = [table for table in (DELIVERIES, LANES) if types[table] != self.receiver_type]
+        self.retyped = [table for table in (DELIVERIES, LANES, OUTCOMES) if types[table] != self.receiver_type]
         """The tables whose `receiver` column must still be changed to the type of `mesh_messages.to_node`."""
         ((database, self.is_sequential, self.owner, self.may_set),) = rows(connection, _MODE)
         self.make_sequential = f"ALTER DATABASE {quoted(database)} {SEQUENTIAL}"
@@ -102,7 +115,7 @@ def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
         yield _script(catalog, f"create the trigger {NAME_TRIGGER}", trigger_of_shared_names())
     if not catalog.is_sequential:
         yield (catalog.make_sequential,)
-    for table in LOCAL:
+    for table in (*LOCAL, OUTCOMES):  # Until the results have moved, they must commit atomically with the deliveries.
         if table in catalog.oids and catalog.oids[table] not in (catalog.methods or {}):
             yield (_add_local(catalog.name(table)),)
     yield from _distribution_steps(catalog)
@@ -110,9 +123,9 @@ def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
         # After a table is distributed, its original rows remain on the coordinator and must be truncated.
         if table in catalog.left or value(catalog.connection, f"SELECT pg_relation_size({catalog.oids[table]}::oid)"):
             yield (f"SELECT truncate_local_data_after_distributing_table({literals(catalog.name(table))})",)
-    if not value(catalog.connection, "SELECT to_regproc(%s)", catalog.name("mesh_worker_poll")):
-        title = f"create the worker functions of revision {frozen_sql.WORKER_FUNCTIONS}"
-        yield _script(catalog, title, *frozen_sql.read(frozen_sql.WORKER_FUNCTIONS, "upgrade"))
+    for revision, (title, functions) in _FUNCTIONS.items():
+        if not all(value(catalog.connection, "SELECT to_regproc(%s)", catalog.name(name)) for name in functions):
+            yield _script(catalog, f"create the {title} of revision {revision}", *frozen_sql.read(revision, "upgrade"))
 
 
 def summarize(statement: str) -> str:
@@ -178,8 +191,9 @@ def _distribution_steps(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     if NODE_STATES in catalog.left:
         dropped = (f"DROP TRIGGER IF EXISTS {trigger} ON {name(NODE_STATES)}" for trigger in OF_NODE_STATES)
         yield (*dropped, _create("create_distributed_table", name(NODE_STATES), "node_id", "none"))
-    if MESSAGES in catalog.left:
-        yield (_create("create_distributed_table_concurrently", name(MESSAGES), "to_node", name(DELIVERIES)),)
+    for table in COPIED_ONLINE:
+        if table in catalog.left:
+            yield (_create("create_distributed_table_concurrently", name(table), COLUMNS[table], name(DELIVERIES)),)
 
 
 def _create(function: str, table: str, column: str, colocated: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from mesh_storage.schema.distribution.plan import COLUMNS, MESSAGES, Catalog
+from mesh_storage.schema.distribution.plan import COLUMNS, COPIED_ONLINE, MESSAGES, Catalog
 from mesh_storage.schema.privileges.required import BECOME
 from mesh_storage.schema.sql_helpers import column, literals, numbers, rows, value
 from mesh_storage.schema.triggers.library_tables import DELIVERIES, OF_NODE_STATES, SEQ_TRIGGER
@@ -144,7 +144,7 @@ def _server_problems(catalog: Catalog) -> Iterable[str]:
             yield "there is no worker: SELECT citus_add_node(...)"
         yield from _login_problems(catalog)
     parameters = dict(rows(catalog.connection, _PARAMETERS))
-    if MESSAGES in catalog.left:
+    if any(table in catalog.left for table in COPIED_ONLINE):
         if (level := parameters["wal_level"]) != "logical":
             yield f"wal_level must be logical on the coordinator, not {level}"
         plugins = parameters.get("output_plugin_libraries")

@@ -6,6 +6,8 @@ from mesh_storage.schema.deploy import script_location
 
 WORKER_FUNCTIONS = "0032"
 """The revision that has the current definitions of the functions that run batches on Citus workers."""
+SHARD_GUARD = "0036"
+"""The revision that has the current definition of the guard for direct writes to shards."""
 DELIVERY_HINT = "0035"
 """The revision that has the current definition of the function that wakes the long polls of all tenants."""
 

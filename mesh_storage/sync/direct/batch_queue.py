@@ -22,8 +22,8 @@ from mesh_storage.sync.direct.batch_sender import BatchSender
 from mesh_storage.sync.direct.call import Call, Outcome
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.direct.key_order import KeyOrder
+from mesh_storage.sync.direct.worker_slots import WorkerRoute
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.semaphore import FairSemaphore
 from mesh_storage.util.clock import now
 
 MAX_BATCH_SIZE = 128
@@ -52,9 +52,9 @@ class BatchQueue:
         lock: threading.Lock,
         keys: KeyOrder,
         in_flight: InFlight,
-        worker_slots: FairSemaphore | None,
+        route: WorkerRoute | None,
     ) -> None:
-        self._worker_slots = worker_slots
+        self._route = route
         self._pool = pool
         self._operation = operation
         self._options = options
@@ -62,7 +62,7 @@ class BatchQueue:
         self._keys = keys
         self._in_flight = in_flight
         self._max_size = MAX_BATCH_SIZE * operation.weight
-        self._usual_senders = self._max_senders = 2 if operation.writes and worker_slots is None else 1
+        self._usual_senders = self._max_senders = 2 if operation.writes and route is None else 1
         """With two batches in flight, the client prepares one batch while the server commits the other. Reads have no
         commit to wait for, and gain more from larger batches. So does a Citus coordinator, whose cost is per batch."""
         self._waiting = OrderedDict[Call, None]()
@@ -90,7 +90,7 @@ class BatchQueue:
     # Senders
 
     def _start_sender(self) -> None:
-        sender = BatchSender(self._pool, self._operation, self._options, self._finish, self._worker_slots)
+        sender = BatchSender(self._pool, self._operation, self._options, self._finish, self._route)
         try:
             with self._lock:
                 if self._collector is not None or len(self.senders) >= self._max_senders or not self._waiting:
@@ -119,7 +119,7 @@ class BatchQueue:
             taken = [self._waiting.popitem(last=False)[0] for _ in range(min(len(self._waiting), self._max_size))]
             calls = [call for call in taken if not call.is_done]
             # Several calls for one key need a transaction block, in which Citus does not delegate to a worker.
-            room = MAX_BATCH_SIZE if self._worker_slots is None else 0
+            room = MAX_BATCH_SIZE if self._route is None else 0
             for first in [call for call in calls if call.key is not None and len(self._keys.calls(call.key)) > 1]:
                 followers = self._keys.followers(first, room)
                 room -= len(followers)

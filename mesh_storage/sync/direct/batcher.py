@@ -21,9 +21,10 @@ from mesh_storage.sync.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
 from mesh_storage.sync.direct.call import Call, SharedFailure, copy_error
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.direct.key_order import KeyOrder
-from mesh_storage.sync.direct.worker_slots import WorkerSlots
+from mesh_storage.sync.direct.worker_slots import WorkerRoute, WorkerSlots
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
+from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S
 from mesh_storage.util.fork_safety import renew_after_fork
@@ -40,10 +41,11 @@ _KEY_CHECK_INTERVAL_S = 1.0
 class Batcher:
     """Combines the concurrent direct calls of one storage and of its views."""
 
-    def __init__(self, pool: Pool, in_flight: InFlight, settings: Settings) -> None:
+    def __init__(self, pool: Pool, in_flight: InFlight, settings: Settings, workers: WorkerPools | None) -> None:
         self.methods = BatchedMethods(pool.sessions)
         self._pool = pool
         self._in_flight = in_flight
+        self._workers = workers
         self._worker_slots = WorkerSlots(pool)
         self._lock_timeout = settings.lock_timeout or YEAR_S
         self._statement_timeout = settings.statement_timeout or YEAR_S
@@ -249,9 +251,10 @@ class Batcher:
         # delegates only in autocommit mode, so a worker's batch outlives its callers' deadlines instead.
         may_leak = given.timeout is not None and call.operation.drains_queue and worker is None
         autocommit = writes and given.autocommit and not may_leak
-        slots = None if worker is None else self._worker_slots.get(worker)
+        direct = self._workers if writes else None
+        route = None if worker is None else WorkerRoute(worker, self._worker_slots.get(worker), direct)
         options = TransactionOptions(read_only=not writes, durability=given.durability, autocommit=autocommit)
-        return BatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, slots)
+        return BatchQueue(self._pool, call.operation, options, self._lock, self._keys, self._in_flight, route)
 
 
 def max_bypassing(pool_size: int) -> int:

@@ -26,6 +26,7 @@ from mesh_storage.sync.concurrency import Alarms, Signal, start_detached
 from mesh_storage.sync.direct.due_query import DueQuery
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.postgres.pool import Pool
+from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.util import clock, gc_pacing
 from mesh_storage.util.fork_safety import renew_after_fork
 
@@ -64,7 +65,8 @@ class WaitingClaim(Signal):
 class DeliveryPoller:
     """Polls for due deliveries on behalf of all waiting callers of one storage."""
 
-    def __init__(self, pool: Pool, in_flight: InFlight) -> None:
+    def __init__(self, pool: Pool, in_flight: InFlight, workers: WorkerPools | None) -> None:
+        self._workers = workers
         self._pool = pool
         self._in_flight = in_flight
         self.has_ended = False
@@ -247,13 +249,14 @@ class DeliveryPoller:
         """Pass the unchecked receivers on to their workers' queries, and start the queries that are new."""
         started: dict[int, DueQuery] = {}
         with self._lock:
+            direct = self._workers if self._query.checksums is None else None  # A hint must not pass any listener.
             if self._placement is None or self._placement.shards != placement.shards:
                 self._placement = placement
                 self._worker_queries = {}
                 self._query.unchecked.update(dict.fromkeys(self._waiters))
             for worker, names in placement.group(self._query.unchecked).items():
                 if worker not in self._worker_queries:
-                    started[worker] = DueQuery(self._query.pool, self._lock, self._waiters, anchor=names[0])
+                    started[worker] = DueQuery(self._query.pool, self._lock, self._waiters, names[0], direct=direct)
                     self._worker_queries[worker] = started[worker]
                 self._worker_queries[worker].unchecked.update(dict.fromkeys(names))
             self._query.unchecked.clear()

@@ -19,10 +19,12 @@ from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sharding import worker_calls
+from mesh_storage.sharding.direct_layout import MissingShardError
 from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util import clock
 
@@ -46,8 +48,11 @@ class DueQuery:
         lock: threading.Lock,
         waiting: Collection[str],
         anchor: str | None = None,
+        *,
         checksums: ChecksumIndex | None = None,
+        direct: WorkerPools | None = None,
     ) -> None:
+        self._direct = direct
         self.pool = pool
         self._lock = lock
         self._waiting = waiting
@@ -82,9 +87,10 @@ class DueQuery:
         if clock.now() < self._paused_until:
             return {}
         try:
-            with self.pool.acquire(_OPTIONS) as transaction:
-                transaction.connection.deadline = clock.now() + _TIMEOUT_S
-                due = self._fetch(transaction)
+            if (due := self._fetch_directly()) is None:
+                with self.pool.acquire(_OPTIONS) as transaction:
+                    transaction.connection.deadline = clock.now() + _TIMEOUT_S
+                    due = self._fetch(transaction)
         except MeshStorageError as error:
             logger.debug("delivery poll failed", exc_info=error)
             is_lasting = self._has_failed or not should_keep_polling(error)
@@ -103,6 +109,26 @@ class DueQuery:
         self._has_failed = False
         return due
 
+    def _fetch_directly(self) -> Mapping[str, int] | None:
+        """Poll the worker's shards, or return None if the poll must pass through the coordinator."""
+        shard_map = self.pool.shard_map
+        if self._direct is None or self._anchor is None or shard_map is None:
+            return None
+        worker = shard_map.receivers.find(self._anchor).worker
+        if (link := self._direct.find(worker)) is None:
+            return None
+        names = self._take_unchecked(shard_map)
+        deadline = clock.now() + _TIMEOUT_S
+        try:
+            with link.pool.acquire(_OPTIONS, deadline) as transaction:
+                transaction.connection.deadline = deadline
+                (row,) = transaction.fetch_all(link.layout.build_poll(worker), self._cursor.parameters(names))
+        except (MeshStorageError, MissingShardError) as error:
+            link.note_failure(error)
+            self._put_back(names)
+            return None
+        return self._advance(row)
+
     def _fetch(self, transaction: Transaction) -> Mapping[str, int]:
         shard_map = load_shard_map(transaction)
         if shard_map is not None and self._anchor is None:
@@ -118,8 +144,7 @@ class DueQuery:
                 return self._fetch_hint(transaction, self.checksums, names)
             (row,) = transaction.fetch_all(POLL, self._cursor.parameters(names))
         except MeshStorageError:
-            with self._lock:
-                self.unchecked.update({name: None for name in names if name in self._waiting})
+            self._put_back(names)
             raise
         return self._advance(row)
 
@@ -160,6 +185,10 @@ class DueQuery:
             names = [*self.unchecked]
             self.unchecked = dict.fromkeys(names[MAX_NAMES:])
             return names[:MAX_NAMES]
+
+    def _put_back(self, names: list[str]) -> None:
+        with self._lock:
+            self.unchecked.update({name: None for name in names if name in self._waiting})
 
     def _list_waiting(self, shard_map: ShardMap | None) -> list[str]:
         with self._lock:

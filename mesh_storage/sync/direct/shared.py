@@ -8,10 +8,11 @@ from mesh_storage.settings import Settings
 from mesh_storage.sync.direct.batcher import Batcher
 from mesh_storage.sync.direct.delivery_poller import DeliveryPoller
 from mesh_storage.sync.direct.in_flight import InFlight
-from mesh_storage.sync.direct.worker_slots import WorkerSlots
+from mesh_storage.sync.direct.worker_slots import WorkerSlots, count_slots
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replicas
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
+from mesh_storage.sync.postgres.worker_pools import WorkerPools
 
 
 class SharedState:
@@ -21,8 +22,10 @@ class SharedState:
         self.pool = pool
         self.replicas = replicas
         self.in_flight = InFlight()
-        self.batcher = Batcher(pool, self.in_flight, settings) if settings.auto_batch else None
-        self.poller = DeliveryPoller(pool, self.in_flight)
+        per_worker = count_slots(pool.size) + 1  # The long polls share one more connection.
+        self.workers = WorkerPools(pool, settings, per_worker) if settings.citus_direct else None
+        self.batcher = Batcher(pool, self.in_flight, settings, self.workers) if settings.auto_batch else None
+        self.poller = DeliveryPoller(pool, self.in_flight, self.workers)
         self.releases = FairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
         self.worker_slots = WorkerSlots(pool)

@@ -7,13 +7,30 @@ from __future__ import annotations
 import math
 from collections.abc import Generator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
+from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.util.fork_safety import renew_after_fork
 
 NO_FREE_SLOT = "the call was not sent, because its Citus worker is busy or not responding; check health() and pool_size"
+
+
+def count_slots(pool_size: int) -> int:
+    """Return how many batches, and how many other direct calls, may run for one worker at a time."""
+    return max(1, pool_size // 3)
+
+
+class WorkerRoute(NamedTuple):
+    """How batches reach one worker."""
+
+    worker: int
+    slots: FairSemaphore
+    """The connections that all batches for this worker may use."""
+    direct: WorkerPools | None
+    """The direct connections, or None if the batches always pass through the coordinator."""
 
 
 class WorkerSlots:
@@ -30,7 +47,7 @@ class WorkerSlots:
 
     def get(self, worker: int) -> FairSemaphore:
         """Return the slots of one worker."""
-        return self._semaphores.setdefault(worker, FairSemaphore(max(1, self._pool.size // 3)))
+        return self._semaphores.setdefault(worker, FairSemaphore(count_slots(self._pool.size)))
 
     @contextmanager
     def hold(self, worker: int, timeout: float | None) -> Generator[None, None]:

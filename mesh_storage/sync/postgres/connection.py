@@ -30,9 +30,9 @@ from mesh_storage.postgres import sql_log
 from mesh_storage.postgres.events.listeners import ListenerTracker
 from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.large_sends import are_large, sending_in_blocking_mode
-from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, Prepared, pipeline_result
+from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, BoundStatement, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.postgres.transaction.options import BEGIN_READ_WRITE
 from mesh_storage.postgres.types import arrays, jsonb, timestamps
 from mesh_storage.sync.concurrency import call_back, call_sqlalchemy
@@ -254,6 +254,47 @@ class ServerConnection(DeadlineConnection):
 
         call_sqlalchemy(self.events.execute, b"", self._listeners.current(), statement, parameter_sets, send)
         return results
+
+    def bind_prepared(self, steps: Sequence[Step]) -> list[BoundStatement] | None:
+        """Encode distinct statements for `run_together`. Return None if one needs `run`, to prepare or report it."""
+        if self._listeners.current().on_statement or sql_log.logger.isEnabledFor(logging.DEBUG):
+            return None
+        bound: list[BoundStatement] = []
+        for statement, parameters in steps:
+            prepared = self._statements.get(statement)
+            if prepared is None or now() >= prepared.outdated_at:
+                return None
+            values = prepared.transformer.dump_sequence(prepared.values(parameters), prepared.formats)
+            name = prepared.names.get(prepared.transformer.types)
+            if name is None or (LIBPQ_SPLITS_WRITES and are_large(values)):
+                return None
+            bound.append((prepared, name, values))
+        return bound
+
+    def run_together(self, bound: list[BoundStatement], before: Sequence[bytes]) -> list[list[Row]]:
+        """Execute the `before` commands and the statements in one round trip, and therefore in one transaction."""
+        pgconn = self.pgconn
+        results: list[PGresult] = []
+        pgconn.enter_pipeline_mode()
+        try:
+            for sql in before:
+                pgconn.send_query_params(sql, None)
+            for prepared, name, values in bound:
+                pgconn.send_query_prepared(name, values, prepared.transformer.formats, prepared.format)
+            pgconn.pipeline_sync()
+            wait = self.wait if pgconn.flush() else self.wait_for_response
+            last, _ = wait(pipeline_result(pgconn, results))
+        finally:
+            try:
+                pgconn.exit_pipeline_mode()
+            except psycopg.Error:  # The connection was lost, or the call was interrupted twice.
+                self.close()
+        if last.status not in (_ROWS, _DONE):
+            raise self._error_of(last)
+        return [
+            prepared.load(result) if result.status == _ROWS else []
+            for (prepared, _, _), result in zip(bound, [*results[len(before) :], last], strict=True)
+        ]
 
     def stream(self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int) -> None:
         """Execute a query and pass its rows to `take` in chunks of `size`, while the server keeps sending rows."""

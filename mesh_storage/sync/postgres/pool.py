@@ -39,6 +39,7 @@ from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.slow_log import SlowLog
 from mesh_storage.settings import Settings
+from mesh_storage.sharding.number_reserve import NumberReserve
 from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.sync.concurrency import (
     call_sqlalchemy,
@@ -285,6 +286,7 @@ class Pool:
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
         self._limit = ConnectionLimit(self._semaphore, self._discard_spare)
+        self.delivery_numbers = NumberReserve()
         self.commit_poller = CommitPoller()
         self.workers = self._create_monitor()
         self._loop: object = None

@@ -12,7 +12,7 @@ from mesh_storage.messaging.sql import ack, delete, enqueue, settle
 from mesh_storage.messaging.sql import sharded as sql
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Step
 from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.transaction import Transaction
@@ -82,7 +82,7 @@ class CitusWriter(Writer):
     def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
         self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
 
-    def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+    def plan_withdrawal(self, message_id: str) -> list[Step]:
         parameters = {"message_id": message_id}
         receivers = sorted(self._transaction.fetch_all(delete.WITHDRAWN_RECEIVERS, parameters))
         return [(delete.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver}) for (receiver,) in receivers]
@@ -120,7 +120,9 @@ class CitusWriter(Writer):
         """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
         common = (options.get("key"), is_first, options["delay"], options["expires"])
         rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
-        return self._insert(sql.QUEUE, rows)
+        queued = self._insert(sql.QUEUE, rows)
+        self._transaction.pool.delivery_numbers.discard()
+        return queued
 
     def _insert(self, insert: InsertTemplate, rows: list[Row]) -> list[Row]:
         chunks = list(insert.bind(rows))

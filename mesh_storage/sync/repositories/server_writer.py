@@ -10,7 +10,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.messaging.sql import ack, claim, delete, enqueue, outcomes, settle, store
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.sharding.shard_map import IS_DISTRIBUTED
 from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.sync.repositories.writer import Columns, T, Writer, other_receivers_error
@@ -71,7 +71,7 @@ class ServerWriter(Writer):
         outcome: Parameters = {**outcomes.claims(deliveries), "at": [], "state": "done", "result": result}
         self._transaction.execute(outcomes.KEEP, outcome)
 
-    def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+    def plan_withdrawal(self, message_id: str) -> list[Step]:
         return [(delete.WITHDRAW, {"message_id": message_id})]
 
     def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:

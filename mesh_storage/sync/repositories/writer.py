@@ -9,7 +9,7 @@ from typing import Any, Protocol, TypeVar
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.enqueue import NO_SUCH_KEY
 from mesh_storage.messaging.types import Delivery
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row, Step
 
 T = TypeVar("T")
 Columns = dict[str, list[Any]]
@@ -66,7 +66,7 @@ class Writer(Protocol):
         """Store the result of deliveries that this transaction has acknowledged."""
         ...
 
-    def plan_withdrawal(self, message_id: str) -> list[tuple[Statement, Parameters]]:
+    def plan_withdrawal(self, message_id: str) -> list[Step]:
         """Return the statements that cancel a message's deliveries."""
         ...
 
