@@ -17,10 +17,16 @@ from mesh_storage.sharding.shard_map import Shard, ShardMap
 TESTED_MAJOR_VERSION = "13"
 CITUS_VERSION = "SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'"
 IDENTITY = Statement("SELECT mesh_session_identity()")
+CLUSTER = Statement(
+    f"""
+    SELECT mesh_session_identity(), ({CITUS_VERSION}),
+        has_function_privilege(CAST(to_regproc('mesh_guard_shards') AS oid), 'EXECUTE')
+    """
+)
 # A worker whose metadata is not synchronized would not learn that a shard has moved.
 WORKERS = Statement(
-    f"""
-    SELECT groupid, nodename, nodeport, CAST(current_database() AS text), mesh_session_identity(), ({CITUS_VERSION})
+    """
+    SELECT groupid, nodename, nodeport, CAST(current_database() AS text)
     FROM pg_catalog.pg_dist_node WHERE noderole = 'primary' AND isactive AND hasmetadata AND metadatasynced
     """
 )
@@ -77,16 +83,17 @@ class _ShardGroup(NamedTuple):
 
 
 class DirectLayout:
-    """The workers and the shards' tables at one time, from the rows of `WORKERS` and `SHARD_TABLES`."""
+    """The workers and the shards' tables at one time, from the rows of `CLUSTER`, `WORKERS` and `SHARD_TABLES`."""
 
-    def __init__(self, shard_map: ShardMap, workers: list[Row], shard_tables: list[Row]) -> None:
+    def __init__(self, shard_map: ShardMap, cluster: Row, workers: list[Row], shard_tables: list[Row]) -> None:
+        identity, version, has_guard = cluster
+        check_citus_version(version)
+        if not has_guard:
+            raise ConfigurationError("mesh_guard_shards cannot be called; run mesh-storage repair, or grant EXECUTE")
         self.shard_map = shard_map
-        self.addresses: dict[int, WorkerAddress] = {}
-        self.identity = ""
+        self.addresses: dict[int, WorkerAddress] = {row[0]: WorkerAddress(*row[1:]) for row in workers}
+        self.identity: str = identity
         """What `mesh_session_identity` must return on a worker."""
-        for worker, host, port, database, self.identity, version in workers:
-            check_citus_version(version)
-            self.addresses[worker] = WorkerAddress(host, port, database)
         self._groups: dict[int, _ShardGroup] = {}
         by_range: dict[Row, _ShardGroup] = {}
         for colocation, lowest, highest, shard_id, table, shard_table in shard_tables:

@@ -1,5 +1,6 @@
 """Batched direct calls and long polls on a real cluster, in both APIs."""
 
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,6 +18,8 @@ from tests.support.batches import outcomes, started
 from tests.support.both_apis import opener
 from tests.support.helpers import executed, opened
 from tests.support.processes import eventually
+
+POLL = re.compile(r"mesh_worker_poll\(|pg_current_snapshot")
 
 
 @pytest.fixture(params=["sync", "asyncio"])
@@ -40,7 +43,7 @@ def _only_the_cursor(monkeypatch):
 
 def wait_for_polls(number):
     with executed() as statements:
-        assert eventually(lambda: sum("mesh_worker_poll(" in statement for statement in statements) >= number)
+        assert eventually(lambda: sum(bool(POLL.search(statement)) for statement in statements) >= number)
 
 
 def test_batched_calls_are_equivalent_to_unbatched_calls(open_storage, cluster, new_cluster, monkeypatch):
@@ -56,7 +59,7 @@ def test_calls_for_one_worker_share_one_function_call(open_storage, cluster, mon
         monkeypatch.setattr(f"mesh_storage.{api}.direct.batcher.max_bypassing", lambda _: 0)
     nodes = [cluster.node_on(worker) for worker in cluster.workers * 3]
     receivers = [cluster.receiver_on(worker) for worker in cluster.workers * 3]
-    with open_storage(cluster.url(username=cluster.service)) as storage:
+    with open_storage(cluster.url(username=cluster.service), citus_direct=False) as storage:
         storage.node_states.find(unique())
         with executed() as statements:
             outcomes(storage, [partial(storage.node_states.put, node, {}) for node in nodes])

@@ -28,7 +28,7 @@ with MeshStorage.open() as storage:
 """
 FUNCTIONS = """
     SELECT proname, prosrc, proconfig, prosecdef FROM pg_proc
-    WHERE pronamespace = 'public'::regnamespace AND proname ~ '^(mesh_worker_|mesh_ambiguous_|nodes_log)' ORDER BY 1
+    WHERE pronamespace = 'public'::regnamespace AND proname ~ '^(mesh_worker_|mesh_guard_|mesh_ambiguous_|nodes_log)' ORDER BY 1
 """
 
 
@@ -66,7 +66,7 @@ def test_previous_release_keeps_running_when_the_database_that_it_distributed_is
             schema.upgrade(owner_url)
             send("upgraded")
             assert list_functions(old) == list_functions(cluster)
-            assert schema.distribute(owner_url).steps == ()
+            assert all("mesh_outcomes" in step for step in schema.distribute(owner_url, apply=False).statements)
             assert release.run(service_url, "-m", "mesh_storage", "health")[0] == 0
             with MeshStorage.open(service_url) as storage:
                 check_shared_names(storage)
@@ -99,7 +99,7 @@ def test_offline_script_upgrades_a_distributed_database(cluster, storage):
 def test_dropped_function_and_trigger_are_restored(cluster, storage, restore):
     url = cluster.url(username=cluster.migrator)
     expected = list_functions(cluster)
-    sql(url, "DROP FUNCTION mesh_worker_poll")
+    sql(url, "DROP FUNCTION mesh_worker_poll, mesh_guard_shards")
     sql(url, "DROP TRIGGER nodes_ambiguous_state ON nodes")
     restore(url)
     assert list_functions(cluster) == expected

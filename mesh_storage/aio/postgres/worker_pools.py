@@ -20,7 +20,7 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage.settings import Settings
-from mesh_storage.sharding.direct_layout import IDENTITY, SHARD_TABLES, WORKERS, DirectLayout, WorkerAddress
+from mesh_storage.sharding.direct_layout import CLUSTER, IDENTITY, SHARD_TABLES, WORKERS, DirectLayout, WorkerAddress
 from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import keep_for_parent, renew_after_fork
@@ -183,8 +183,9 @@ class AsyncWorkerPools:
             async with await self._coordinator.acquire(TransactionOptions(read_only=True)) as transaction:
                 shard_map = await load_shard_map(transaction)
                 assert shard_map is not None, "the database is distributed"
+                (cluster,) = await transaction.fetch_all(CLUSTER)
                 workers = await transaction.fetch_all(WORKERS)
-                return DirectLayout(shard_map, workers, await transaction.fetch_all(SHARD_TABLES))
+                return DirectLayout(shard_map, cluster, workers, await transaction.fetch_all(SHARD_TABLES))
         except MeshStorageError as error:
             if is_unavailable_or_timed_out(error) or isinstance(error, ClosedError):
                 raise

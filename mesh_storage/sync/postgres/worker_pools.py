@@ -18,7 +18,7 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage.settings import Settings
-from mesh_storage.sharding.direct_layout import IDENTITY, SHARD_TABLES, WORKERS, DirectLayout, WorkerAddress
+from mesh_storage.sharding.direct_layout import CLUSTER, IDENTITY, SHARD_TABLES, WORKERS, DirectLayout, WorkerAddress
 from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 from mesh_storage.sync.concurrency import join_owned, start, wait_at_most
 from mesh_storage.sync.postgres.pool import Pool
@@ -185,8 +185,9 @@ class WorkerPools:
             with self._coordinator.acquire(TransactionOptions(read_only=True)) as transaction:
                 shard_map = load_shard_map(transaction)
                 assert shard_map is not None, "the database is distributed"
+                (cluster,) = transaction.fetch_all(CLUSTER)
                 workers = transaction.fetch_all(WORKERS)
-                return DirectLayout(shard_map, workers, transaction.fetch_all(SHARD_TABLES))
+                return DirectLayout(shard_map, cluster, workers, transaction.fetch_all(SHARD_TABLES))
         except MeshStorageError as error:
             if is_unavailable_or_timed_out(error) or isinstance(error, ClosedError):
                 raise

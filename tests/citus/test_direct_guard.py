@@ -1,0 +1,212 @@
+"""Direct writes survive changes of the shards. Each test of a loss also runs without the guard, and then loses rows."""
+
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import psycopg
+import pytest
+
+from mesh_storage import schema
+from tests.citus.cluster import message, sql, unique
+from tests.citus.test_batches import running
+from tests.citus.test_direct import wait_until_direct
+from tests.support.helpers import listening, opened
+from tests.support.processes import eventually
+
+GUARD = "SELECT mesh_guard_shards(coalesce(%s, mesh_session_identity()), false, %s, %s, %s)"
+REMOVALS = {
+    "nothing": ("BEGIN", "BEGIN"),
+    "lock": ("PERFORM lock_shard_metadata(5, shards);", ""),
+    "guard": ("BEGIN", "BEGIN RETURN;"),
+}
+
+
+@pytest.fixture
+def storage(cluster):
+    with opened(cluster.url(username=cluster.service), citus_direct=True) as direct:
+        yield direct
+
+
+@contextmanager
+def removing(cluster, part):
+    """Remove a part of the guard during the block."""
+    owner_url = cluster.url(username=cluster.migrator)
+    ((definition,),) = sql(owner_url, "SELECT pg_get_functiondef('mesh_guard_shards'::regproc)")
+    sql(owner_url, definition.replace(*REMOVALS[part]))
+    try:
+        yield
+    finally:
+        sql(owner_url, definition)
+
+
+def locate(cluster, name, table="mesh_deliveries"):
+    """Return the shard of a name, its worker and another worker."""
+    query = """
+        SELECT shardid, nodename, nodeport FROM pg_dist_shard_placement
+        WHERE shardid = get_shard_id_for_distribution_column(%s, %s::varchar)
+    """
+    ((shard, host, port),) = sql(cluster.url(), query, table, name)
+    return shard, (host, port), next(worker for worker in cluster.workers if worker != (host, port))
+
+
+def move(cluster, name, table="mesh_deliveries", mode="block_writes"):
+    shard, source, target = locate(cluster, name, table)
+    sql(cluster.url(), "SELECT citus_move_shard_placement(%s, %s, %s, %s, %s, %s)", shard, *source, *target, mode)
+
+
+def split(cluster, name, table="mesh_deliveries", mode="block_writes"):
+    query = """
+        SELECT citus_split_shard_by_split_points(
+            shardid, ARRAY[((shardminvalue::bigint + shardmaxvalue::bigint) / 2)::text],
+            ARRAY(SELECT nodeid FROM pg_dist_node WHERE groupid <> 0 LIMIT 2), %s
+        ) FROM pg_dist_shard WHERE shardid = %s
+    """
+    sql(cluster.url(), query, mode, locate(cluster, name, table)[0])
+
+
+def drain(cluster, name, table="mesh_deliveries", mode="block_writes"):
+    _, worker, _ = locate(cluster, name, table)
+    sql(cluster.url(), "SELECT citus_drain_node(%s, %s, %s)", *worker, mode)
+    sql(cluster.url(), "SELECT citus_set_node_property(%s, %s, 'shouldhaveshards', true)", *worker)
+
+
+@contextmanager
+def keeping_old_shard(cluster, name, table):
+    """Keep Citus from dropping a shard's old table, which it would do at an unpredictable time."""
+    sql(cluster.url(), "CALL citus_cleanup_orphaned_resources()")
+    shard, worker, _ = locate(cluster, name, table)
+    with psycopg.connect(cluster.url(worker)) as reader:
+        reader.execute(f"SELECT FROM {table}_{shard}")
+        yield worker
+
+
+@pytest.mark.parametrize("removed", ["nothing", "guard"])
+@pytest.mark.parametrize("change", [move, split, drain])
+def test_write_with_a_stale_map_is_lost_only_without_the_guard(cluster, storage, monkeypatch, change, removed):
+    monkeypatch.setattr("mesh_storage.sync.postgres.shards._MAX_AGE_S", math.inf)
+    node = unique()
+    with removing(cluster, removed), keeping_old_shard(cluster, node, "mesh_node_state"):
+        wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))
+        change(cluster, node, "mesh_node_state")
+        storage.node_states.put(node, "after")
+    assert storage.node_states.get(node).state == ("after" if removed == "nothing" else "before")
+
+
+@pytest.mark.parametrize("change", [move, split])
+def test_queue_calls_with_a_stale_map_reach_the_new_shard(cluster, storage, monkeypatch, change):
+    monkeypatch.setattr("mesh_storage.sync.postgres.shards._MAX_AGE_S", math.inf)
+    receiver = unique()
+
+    def after_change(call):
+        with keeping_old_shard(cluster, receiver, "mesh_deliveries"):
+            wait_until_direct(cluster, lambda: storage.messages.store(message(receiver)))
+            change(cluster, receiver)
+            return call()
+
+    sent = after_change(lambda: storage.messages.send(message(receiver), key="k"))
+    (delivery,) = after_change(lambda: storage.messages.claim(receiver, lease=600))
+    assert after_change(lambda: storage.messages.ack(delivery, result=b"ok"))
+    assert [result.result for result in storage.messages.results(sent.id).items] == [b"ok"]
+
+
+@pytest.mark.parametrize("removed", ["nothing", "lock"])
+@pytest.mark.parametrize("change", [move, split])
+def test_write_that_commits_during_a_change_is_lost_only_without_the_lock(cluster, storage, change, removed):
+    sent = message(unique())
+    has_written = threading.Event()
+    may_commit = threading.Event()
+
+    def pause(_connection, _cursor, statement, *_):
+        if "mesh_deliveries_" in statement:
+            has_written.set()
+            assert may_commit.wait(60)
+
+    waiting = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+    with removing(cluster, removed), keeping_old_shard(cluster, sent.to_node, "mesh_deliveries") as worker:
+        wait_until_direct(cluster, lambda: storage.messages.claim(sent.to_node))
+        with listening("after_cursor_execute", pause), ThreadPoolExecutor(2) as threads:
+            sending = threads.submit(storage.messages.send, sent)
+            assert has_written.wait(60)
+            changing = threads.submit(change, cluster, sent.to_node)
+            assert eventually(lambda: changing.done() or sql(cluster.url(worker), waiting))
+            may_commit.set()
+    changing.result()
+    assert (storage.messages.find(sending.result().id) is not None) == (removed == "nothing")
+
+
+@pytest.mark.parametrize("change", [move, split, drain])
+def test_traffic_stays_correct_during_an_online_change(new_cluster, change):
+    def serve(name, number):
+        assert len(storage.node_states.merge(name, {str(number): 1}).state) == number + 1
+        for sent in [storage.messages.send(message(name), key="k", delay=0.05) for _ in range(2)]:
+            (delivery,) = storage.messages.claim(name, wait=60, limit=5)
+            assert (delivery.message.id, delivery.attempts) == (sent.id, 1)
+            assert storage.messages.ack(delivery, result=b"ok")
+            acknowledged.append((sent.id,))
+
+    names = [unique() for _ in range(8)]
+    acknowledged = []
+    with new_cluster() as own:
+        own.deploy()
+        with opened(own.url(username=own.service), citus_direct=True) as storage:
+            with running(serve, names):
+                change(own, names[0], mode="force_logical")
+            wait_until_direct(own, lambda: storage.messages.claim(names[0]))
+        assert sorted(sql(own.url(), "SELECT message_id FROM mesh_outcomes")) == sorted(acknowledged)
+        assert sql(own.url(), "SELECT count(*) FROM mesh_deliveries") == [(0,)]
+
+
+def test_row_that_the_client_assigns_to_the_wrong_shard_goes_through_the_coordinator(cluster, storage, monkeypatch):
+    monkeypatch.setattr("mesh_storage.sharding.shard_map.hash_text", lambda _: 0)
+    nodes = [unique() for _ in range(20)]
+    for node in nodes:
+        storage.node_states.put(node, 1)
+    assert all(storage.node_states.find(node) for node in nodes)
+
+
+def test_guard_gives_no_role_a_lock_that_it_could_not_get_by_writing(cluster):
+    name = unique()
+    shard, worker, _ = locate(cluster, name)
+    reader = cluster.create_role("reader")
+    schema.grants(cluster.url(username=cluster.migrator), service=cluster.service, reader=reader, apply=True)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        sql(cluster.url(worker, username=reader), GUARD, None, [shard], [name], [shard])
+
+    locks = "SELECT classid, objid, objsubid, mode FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
+    with psycopg.connect(cluster.url(worker, username=cluster.service)) as service:
+        service.execute("DELETE FROM mesh_deliveries WHERE receiver = %s", [name])
+        of_write = service.execute(locks).fetchall()
+        service.rollback()
+        service.execute(GUARD, [None, [shard], [name], [shard]])
+        assert service.execute(locks).fetchall() == of_write != []
+
+
+def test_guard_refuses_other_clusters_and_shards_without_rows(cluster):
+    name = unique()
+    shard, worker, _ = locate(cluster, name)
+    foreign, _, _ = locate(cluster, name, "mesh_messages")
+    for arguments in (
+        ("another cluster", [shard], [name], [shard]),
+        (None, [foreign], [name], [foreign]),
+        (None, [shard, foreign], [name], [shard]),
+        (None, [shard, foreign], [name], [shard, foreign]),
+        (None, [shard, foreign], f"[0:1]={{{name},{name}}}", f"[0:1]={{{foreign},{shard}}}"),
+    ):
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            sql(cluster.url(worker, username=cluster.service), GUARD, *arguments)
+
+
+def test_worker_without_synchronized_metadata_is_not_used_directly(cluster, storage):
+    node = unique()
+    _, worker, _ = locate(cluster, node, "mesh_node_state")
+    wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))
+    sql(cluster.url(), "CALL citus_cleanup_orphaned_resources()")
+    sql(cluster.url(), "SELECT stop_metadata_sync_to_node(%s, %s, clear_metadata => false)", *worker)
+    try:
+        move(cluster, node, "mesh_node_state")
+        storage.node_states.put(node, "after")
+        assert storage.node_states.get(node).state == "after"
+    finally:
+        sql(cluster.url(), "SELECT start_metadata_sync_to_node(%s, %s)", *worker)
