@@ -80,8 +80,8 @@ SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors kv leases mes
 test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 18, where installed; QUICK=1 skips slow tests
 	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
 
-test-citus: install ## Run the Citus tests on a temporary cluster with two workers, or on the cluster at CITUS_URL
-	$(BIN)/python -m tools.test_citus $(T)
+test-citus: install ## Run the Citus tests on a temporary cluster or at CITUS_URL, in both modes or in MODE=coordinator|direct
+	$(BIN)/python -m tools.test_citus $(if $(MODE),--mode $(MODE)) $(T)
 
 test-windows: install ## Run the client's tests with Windows Python under Wine
 	$(BIN)/python -m tools.test_windows $(T)

@@ -32,11 +32,12 @@ from tools.test_matrix import find
 FROZEN_S = 6.0
 LONGEST_TMPDIR = 30
 OPEN_FILES = 1024
-KEPT = ("MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE")
+KEPT = ["MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE"]
 
 pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
 if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1" and HAS_CLUSTER:
     pytest_plugins.append("tests.citus.distributed_databases")
+    KEPT.append("MESH_STORAGE_CITUS_DIRECT")
 
 open_storage = both_apis.open_storage
 shared = sync_api.shared

@@ -52,6 +52,30 @@ jobs:
       # The runner's conda installs the PostgreSQL version if it is missing.
       - run: make test-pairs PAIRS=${{ matrix.python }}:${{ matrix.postgresql }}
 
+  citus:
+    name: Citus, ${{ matrix.mode }} mode
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        mode: [coordinator, direct]
+    env:
+      CITUS_BIN: /usr/lib/postgresql/15/bin
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - name: Install PostgreSQL and Citus from their official repositories
+        shell: bash
+        run: |
+          sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
+          curl --fail --silent --show-error --location https://install.citusdata.com/community/deb.sh | sudo bash
+          sudo apt-get install --yes --no-install-recommends postgresql-15-citus-13.2 libfaketime
+      - run: make test-citus MODE=${{ matrix.mode }}
+
   macos:
     runs-on: macos-15
     timeout-minutes: 45
