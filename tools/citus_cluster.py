@@ -51,6 +51,8 @@ class LocalServer:
     def __init__(self, programs: Path, data: Path, port: int, parameters: Mapping[str, str]) -> None:
         self.address = (HOST, port)
         self.log = data.with_suffix(".log")
+        self.environment: dict[str, str] = {}
+        """Additional environment variables, which apply from the next start."""
         self._programs = programs
         self._data = data
         self._parameters = {**PARAMETERS, "port": str(port), **parameters}
@@ -68,8 +70,7 @@ class LocalServer:
         # Only recent minor versions of PostgreSQL have this parameter.
         if self._spawn("postgres", "-C", "output_plugin_libraries").wait() == 0:
             self._parameters["output_plugin_libraries"] = "pgoutput,citus"
-        with (self._data / "postgresql.conf").open("a") as configuration:
-            configuration.writelines(f"{name} = '{value}'\n" for name, value in self._parameters.items())
+        self._configure(self._parameters)
 
     def start(self) -> None:
         """Start the server, or restart it after `kill`, and wait until it accepts connections."""
@@ -97,15 +98,42 @@ class LocalServer:
                     stack.enter_context(_suspended(int(child)))
             yield
 
-    def _spawn(self, program: str, *options: str) -> subprocess.Popen[bytes]:
+    def back_up(self) -> None:
+        """Take the server's one base backup. A replication slot keeps all later WAL for `restore`."""
+        source = url_on("postgresql://postgres@/postgres", self.address)
+        options = [f"--dbname={source}", "--checkpoint=fast", "--no-sync", "--create-slot", "--slot=backup"]
+        if self._spawn("pg_basebackup", *options, data=self._data.with_suffix(".backup")).wait():
+            raise ClusterError(f"pg_basebackup failed: {self.log.read_text()}")
+
+    def restore(self, restore_point: str) -> None:
+        """Replace a killed server's data with its backup, recover it to a named restore point, and start it."""
+        abandoned = self._data.rename(self._data.with_suffix(".abandoned"))
+        self._data.with_suffix(".backup").rename(self._data)
+        self._configure(
+            {
+                "restore_command": f'cp "{abandoned}/pg_wal/%f" "%p"',
+                "recovery_target_name": restore_point,
+                "recovery_target_action": "promote",
+                "hot_standby": "off",  # Otherwise, the server would be ready before the recovery has ended.
+            }
+        )
+        (self._data / "recovery.signal").touch()
+        self.start()
+
+    def _configure(self, parameters: Mapping[str, str]) -> None:
+        with (self._data / "postgresql.conf").open("a") as configuration:
+            configuration.writelines(f"{name} = '{value}'\n" for name, value in parameters.items())
+
+    def _spawn(self, program: str, *options: str, data: Path | None = None) -> subprocess.Popen[bytes]:
         user, group = account()
         with self.log.open("ab") as log:
             return subprocess.Popen(
-                [self._programs / program, *options, "-D", self._data],
+                [self._programs / program, *options, "-D", data or self._data],
                 user=user,
                 group=group,
                 extra_groups=None if user is None else [],
                 cwd="/",
+                env={**os.environ, **self.environment},
                 stdout=log,
                 stderr=log,
             )
