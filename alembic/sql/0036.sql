@@ -71,7 +71,7 @@ BEGIN
             IF (name_shards <@ shards AND array_dims(names) = array_dims(name_shards)) IS NOT TRUE THEN
                 RAISE serialization_failure USING MESSAGE = 'a row has no locked shard';
             END IF;
-            FOR place IN 1 .. cardinality(names) LOOP
+            FOR place IN array_lower(names, 1) .. array_upper(names, 1) LOOP
                 IF (get_shard_id_for_distribution_column(target, names[place]) = name_shards[place]) IS NOT TRUE THEN
                     RAISE serialization_failure USING MESSAGE = 'a row belongs to another shard';
                 END IF;

@@ -84,9 +84,8 @@ def test_fleet_calls_send_nothing_to_the_coordinator(cluster, open_direct, monke
 def test_key_keeps_its_order_when_senders_hold_older_numbers(cluster, open_direct):
     receiver = unique()
     with open_direct() as first, open_direct() as second, open_direct(citus_direct=False) as default:
-        sent = []
-        for storage in (first, second, first, default, second, first):
-            sent.append(storage.messages.send(message(receiver), key="k"))
+        senders = (first, second, first, default, second, first)
+        sent = [storage.messages.send(message(receiver), key="k") for storage in senders]
         with default.begin() as uow:
             sent.append(uow.messages.send(message(receiver), key="k"))
         wait_until_direct(cluster, lambda: sent.append(first.messages.send(message(receiver), key="k")))
@@ -159,8 +158,8 @@ def test_missing_guard_is_reported_once(cluster, open_direct, caplog):
 
 def test_untested_major_version_is_refused(open_direct, monkeypatch):
     monkeypatch.setattr("mesh_storage.sharding.direct_layout.TESTED_MAJOR_VERSION", "12")
-    with pytest.raises(ConfigurationError, match=r"citus_direct.*untested version 13"):
-        open_direct()
+    with pytest.raises(ConfigurationError, match=r"citus_direct.*untested version 13"), open_direct():
+        pass
 
 
 def test_connections_to_a_worker_are_bounded_and_closed(cluster, open_direct):

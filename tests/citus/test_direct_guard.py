@@ -158,7 +158,7 @@ def test_traffic_stays_correct_during_an_online_change(new_cluster, change):
         assert sql(own.url(), "SELECT count(*) FROM mesh_deliveries") == [(0,)]
 
 
-def test_row_that_the_client_assigns_to_the_wrong_shard_goes_through_the_coordinator(cluster, storage, monkeypatch):
+def test_row_that_the_client_assigns_to_the_wrong_shard_goes_through_the_coordinator(storage, monkeypatch):
     monkeypatch.setattr("mesh_storage.sharding.shard_map.hash_text", lambda _: 0)
     nodes = [unique() for _ in range(20)]
     for node in nodes:
@@ -198,14 +198,18 @@ def test_guard_refuses_other_clusters_and_shards_without_rows(cluster):
             sql(cluster.url(worker, username=cluster.service), GUARD, *arguments)
 
 
-def test_worker_without_synchronized_metadata_is_not_used_directly(cluster, storage):
+@pytest.mark.parametrize("is_cleared", [True, False])
+def test_worker_without_synchronized_metadata_is_not_used_directly(cluster, storage, monkeypatch, is_cleared):
+    # Citus tells a worker nothing if it keeps its metadata, so the client learns of that only with its next map.
+    monkeypatch.setattr("mesh_storage.sync.postgres.shards._MAX_AGE_S", math.inf if is_cleared else 0)
     node = unique()
     _, worker, _ = locate(cluster, node, "mesh_node_state")
     wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))
     sql(cluster.url(), "CALL citus_cleanup_orphaned_resources()")
-    sql(cluster.url(), "SELECT stop_metadata_sync_to_node(%s, %s, clear_metadata => false)", *worker)
+    sql(cluster.url(), "SELECT stop_metadata_sync_to_node(%s, %s, clear_metadata => %s)", *worker, is_cleared)
     try:
-        move(cluster, node, "mesh_node_state")
+        if not is_cleared:  # Citus cannot move a shard from a worker without metadata.
+            move(cluster, node, "mesh_node_state")
         storage.node_states.put(node, "after")
         assert storage.node_states.get(node).state == "after"
     finally:

@@ -28,7 +28,8 @@ with MeshStorage.open() as storage:
 """
 FUNCTIONS = """
     SELECT proname, prosrc, proconfig, prosecdef FROM pg_proc
-    WHERE pronamespace = 'public'::regnamespace AND proname ~ '^(mesh_worker_|mesh_guard_|mesh_ambiguous_|nodes_log)' ORDER BY 1
+    WHERE pronamespace = 'public'::regnamespace
+    AND proname ~ '^(mesh_worker_|mesh_guard_|mesh_ambiguous_|nodes_log)' ORDER BY 1
 """
 
 

@@ -38,11 +38,14 @@ class Result:
     """The server time when the delivery was acknowledged, expired or was dead-lettered. None while it is pending."""
 
 
-def insert_outcomes(settled_at: str, copied: Mapping[str, str] | None = None) -> InsertTemplate:
-    """Return the INSERT of outcomes. `copied` maps any further columns to their SQL expressions.
+def insert_outcomes(clock: str, *, at: str = "NULL", copied: Mapping[str, str] | None = None) -> InsertTemplate:
+    """Return the INSERT of outcomes. `at` overrides the time, and `copied` maps further columns to their SQL.
 
     It overwrites the outcome of an earlier message that had the same id, and was deleted without using this library.
     """
+    # An outcome that seems older than its message is not listed, and a Citus server with a faster clock may have dated
+    # the message. A token is the time of a claim, which is never before the delivery was due.
+    settled_at = f"coalesce({at}, greatest({clock}, to_timestamp(CAST(:token AS bigint) / 1e6::float)))"
     values = {"token": ":token", "state": ":state", "result": ":result", "settled_at": settled_at, **(copied or {})}
     replaced = ", ".join(f"{name} = excluded.{name}" for name in values)
     return InsertTemplate(
@@ -59,7 +62,7 @@ def build_keep(*tenant_columns: str) -> Statement:
     delivery = "jsonb_populate_record(CAST(NULL AS mesh_outcomes), CAST(given.delivery AS jsonb))"
     copied = {name: f"({delivery}).{name}" for name in names}
     columns = ("receiver", "message_id", "token", "at", *(["delivery"] if copied else []))
-    insert = insert_outcomes(f"coalesce(given.at, {CLOCK_TIMESTAMP})", copied)
+    insert = insert_outcomes(CLOCK_TIMESTAMP, at="given.at", copied=copied)
     return statement(insert.render_select(unnest_rows("given", *columns), *columns))
 
 

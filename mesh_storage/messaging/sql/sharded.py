@@ -11,9 +11,7 @@ _CLOCK = "statement_timestamp()"  # Citus accepts no subquery in a VALUES list.
 STORE = insert_messages(queued=False)
 STORE_AS_QUEUED = insert_messages(queued=True)
 QUEUE = insert_deliveries(_CLOCK, returning="RETURNING d.key")
-# The coordinator's clock may be behind that of the worker that dated the message, and a result that seems older than
-# its message would not be listed. A token is the worker's time of the claim.
-RECORD = insert_outcomes(f"greatest({_CLOCK}, to_timestamp(CAST(:token AS bigint) / 1e6))")
+RECORD = insert_outcomes(_CLOCK)
 MARK_QUEUED = statement(
     f"""
     UPDATE mesh_messages SET queued = true WHERE to_node = :to_node AND id = ANY(:id) AND NOT queued RETURNING {STORED}
