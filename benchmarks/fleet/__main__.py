@@ -58,9 +58,11 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: in
         overload=given.overload or 1.0,
         overload_seconds=max(1, given.seconds // 4) if given.overload else 0,
         workers=workers,
-        kill_worker=given.kill_worker,
+        kill_worker=given.kill_worker or given.rebalance,
         features=tuple(feature for feature in FEATURES if feature in given.features),
         http=given.http,
+        direct=given.direct and bool(workers),
+        rebalance=given.rebalance,
     )
     result = run_fleet(plan, given.url)
     print(result.describe(), flush=True)
@@ -84,12 +86,14 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--key", action="store_true", help="send the commands with an ordering key")
     add("--url", help="create and drop a scratch database on this server, instead of starting a bundled server")
     add("--workers", type=int, nargs="+", metavar="N", help="start Citus clusters of these sizes (0: a single server)")
+    add("--direct", action="store_true", help="connect the service directly to the Citus workers")
     add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
     add("--soak", action="store_true", help="restart each HTTP process and then the server during the run")
     add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
     add("--kill-worker", action="store_true", help="kill a Citus worker for the second third of the run")
+    add("--rebalance", action="store_true", help="add a Citus worker, move shards to it, and then kill another worker")
     given = parser.parse_args(arguments)
     if given.seconds is None:
         given.seconds = 1200 if given.soak else 120 if given.overload else 60
@@ -115,8 +119,10 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
     if given.http < 0:
         parser.error("--http must be at least 0")
-    if (given.features or given.http) and (given.workers or given.service != ["library"]):
-        parser.error("--features and --http run the library on one server: omit --workers and --service")
+    if (given.features or given.http) and given.service != ["library"]:
+        parser.error("--features and --http run the library: omit --service")
+    if given.http and given.workers:
+        parser.error("--http runs on one server: omit --workers")
     if "tenants" in given.features and given.url:
         parser.error("the feature tenants creates a role, so it needs its own server: omit --url")
     if given.soak and given.http == 1:
@@ -131,8 +137,12 @@ def _check_cluster_options(parser: argparse.ArgumentParser, given: argparse.Name
         parser.error("--workers runs the library on its own cluster: omit --url, --soak, --page and --service")
     if given.kill_worker and (fewest < 2 or given.seconds < 3):
         parser.error("--kill-worker needs at least 2 --workers and 3 --seconds")
-    if given.kill_worker and (given.json or not given.nodes):
-        parser.error("--kill-worker does not measure the capacity: pass --nodes, and omit --json")
+    if given.rebalance and (fewest < 2 or given.seconds < 10):
+        parser.error("--rebalance needs at least 2 --workers and 10 --seconds")
+    if (given.kill_worker or given.rebalance) and (given.json or given.features or not given.nodes):
+        parser.error("--kill-worker and --rebalance measure no capacity: pass --nodes, and omit --json and --features")
+    if given.direct and not any(given.workers or []):
+        parser.error("--direct needs a cluster: pass at least 1 as --workers")
 
 
 if __name__ == "__main__":

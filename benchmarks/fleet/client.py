@@ -21,6 +21,7 @@ from benchmarks.fleet.baseline import BaselineService
 from benchmarks.fleet.features import FeatureService
 from benchmarks.fleet.http_client import HttpService
 from benchmarks.fleet.library import LibraryService
+from benchmarks.fleet.ordering import OrderingService
 from benchmarks.fleet.outage import OutageLog, OutageService
 from benchmarks.fleet.plan import (
     COMMAND_CONTENT,
@@ -188,7 +189,7 @@ class Client:
             self._sample.heartbeats.record(monotonic() - due)
 
     async def _send_command(self, number: int, due: float) -> None:
-        node = self._random.choice(self._nodes)
+        node = self._nodes[self._random.randrange(self._plan.command_receivers)]
         call = self._service.send(f"{COMMAND_PREFIX}{number:010}", node, COMMAND_CONTENT.pack(number, due))
         if await self._attempt("send", call):
             self._sent[number] = 1
@@ -219,6 +220,12 @@ def _is_transient(error: Exception) -> bool:
     return isinstance(error, psycopg.OperationalError)
 
 
+def _choose_service(plan: Plan) -> type[LibraryService | BaselineService]:
+    if plan.kill_worker:
+        return OrderingService if plan.audits_order else OutageService
+    return FeatureService if plan.features else SERVICES[plan.service]
+
+
 def serve(pipe: Connection, url: str, ports: Sequence[int], plan: Plan, index: int) -> None:
     """Run the `Client` methods that arrive on the pipe, until the coordinator ends the process."""
 
@@ -229,8 +236,7 @@ def serve(pipe: Connection, url: str, ports: Sequence[int], plan: Plan, index: i
             pipe.send(await method(client, *arguments))
 
     async def run_service() -> None:
-        service_class = OutageService if plan.kill_worker else SERVICES[plan.service]
-        async with (FeatureService if plan.features else service_class).open(url, plan) as service:
+        async with _choose_service(plan).open(url, plan) as service:
             await answer(service)
 
     if ports:

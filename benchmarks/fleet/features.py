@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 from contextvars import ContextVar
 
 import psycopg
-from sqlalchemy import Connection, Engine, event, make_url, text
+from sqlalchemy import Connection, Engine, String, bindparam, event, make_url, text
 
-from benchmarks.fleet.library import LibraryService
+from benchmarks.fleet.library import LibraryService, build_settings
 from benchmarks.fleet.plan import Plan, parse_node_id
 from mesh_storage import Delivery, Telemetry, schema
 from mesh_storage.aio import AsyncMeshStorage
@@ -63,7 +63,7 @@ def prepare_database(url: str, plan: Plan) -> str:
 def enable_features(plan: Plan) -> Telemetry | None:
     """Turn the features on for the rest of this process, and return the telemetry for its storage."""
     if "tenants" in plan.features:
-        event.listen(Engine, "begin", _select_tenant)
+        event.listen(Engine, "begin", _select_tenant_on_citus if plan.workers else _select_tenant)
     if "timer" in plan.features:
         event.listen(Engine, "before_cursor_execute", _start_timer)
         event.listen(Engine, "after_cursor_execute", _stop_timer)
@@ -74,6 +74,13 @@ def enable_features(plan: Plan) -> Telemetry | None:
 
 def _select_tenant(connection: Connection) -> None:
     connection.execute(text("SELECT set_config('app.tenant', :tenant, true)"), {"tenant": tenant.get()})
+
+
+def _select_tenant_on_citus(connection: Connection) -> None:
+    """Use SET LOCAL, which takes no parameters, because Citus does not pass `set_config` on to the workers."""
+    name = bindparam("tenant", tenant.get(), String, literal_execute=True)
+    connection.execute(text("SET LOCAL citus.propagate_set_commands = 'local'"))
+    connection.execute(text("SET LOCAL app.tenant = :tenant").bindparams(name))
 
 
 def _start_timer(connection: Connection, *_: object) -> None:
@@ -121,8 +128,10 @@ class FeatureService(LibraryService):
     @classmethod
     @asynccontextmanager
     async def open(cls, url: str, plan: Plan) -> AsyncGenerator[LibraryService]:
-        """Turn the features on, and open a storage with the default settings."""
-        async with AsyncMeshStorage.open(url, telemetry=enable_features(plan)) as storage:
+        """Turn the features on, and open a storage with the plan's settings."""
+        async with AsyncMeshStorage.open(
+            settings=build_settings(url, plan), telemetry=enable_features(plan)
+        ) as storage:
             yield cls(storage, plan)
 
     async def admit(self, token: str) -> str:

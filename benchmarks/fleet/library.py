@@ -6,10 +6,11 @@ from collections.abc import AsyncGenerator, Awaitable
 from contextlib import asynccontextmanager
 
 import psycopg
+from pydantic import SecretStr
 
 from benchmarks.fleet.plan import LEASE_S, LOST_AFTER_S, NODE_ID_SQL, PROBES, RETRY_WITHIN_S, Plan, format_node_id
 from benchmarks.harness.samples import CONTENT
-from mesh_storage import Delivery, MeshStorage, Message, schema
+from mesh_storage import Delivery, MeshStorage, Message, Settings, schema
 from mesh_storage.aio import AsyncMeshStorage
 
 _REGISTER = f"""
@@ -45,8 +46,6 @@ class LibraryService:
         with psycopg.connect(url) as connection:
             connection.execute(_REGISTER, {"nodes": plan.nodes + PROBES})
             connection.execute(f"INSERT INTO mesh_node_state (node_id, state, updated_at) {INITIAL_STATES}", sizes)
-        if plan.workers:
-            schema.distribute(url)
         offline = [format_node_id(number) for number in range(plan.online, plan.nodes)]
         with MeshStorage.open(url) as storage:
             for start in range(0, len(offline), 5000):
@@ -61,8 +60,8 @@ class LibraryService:
     @classmethod
     @asynccontextmanager
     async def open(cls, url: str, plan: Plan) -> AsyncGenerator[LibraryService]:
-        """Open a storage with the default settings."""
-        async with AsyncMeshStorage.open(url) as storage:
+        """Open a storage with the plan's settings."""
+        async with AsyncMeshStorage.open(settings=build_settings(url, plan)) as storage:
             yield cls(storage, plan)
 
     def record_heartbeat(self, node: str, load: float) -> Awaitable[object]:
@@ -97,6 +96,11 @@ class LibraryService:
     def maintain(self) -> Awaitable[object]:
         """Delete expired rows, and messages that are older than a week."""
         return self._storage.maintain(messages_older_than=7 * 86_400)
+
+
+def build_settings(url: str, plan: Plan) -> Settings:
+    """Return the default settings, with the plan's path to the Citus workers."""
+    return Settings(url=SecretStr(url), citus_direct=plan.direct)
 
 
 def _address_separately(command_id: str, nodes: list[str], content: bytes) -> list[Message]:

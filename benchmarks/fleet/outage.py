@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import psycopg
 
-from benchmarks.fleet.library import LibraryService
+from benchmarks.fleet.library import LibraryService, build_settings
 from benchmarks.fleet.plan import COMMAND_CONTENT, NODE_ID_SQL, Plan
 from benchmarks.fleet.sample import Sample
 from mesh_storage import Delivery
@@ -35,6 +35,10 @@ class OutageLog:
     heartbeats: set[tuple[str, str]] = field(default_factory=set)
     """The node and the state key of each successful heartbeat."""
     acknowledged: set[str] = field(default_factory=set)
+    sends: dict[str, tuple[float, float]] = field(default_factory=dict)
+    """The times between which each command committed, for the order audit."""
+    claims: dict[str, list[tuple[float, list[str]]]] = field(default_factory=dict)
+    """The time and the commands of each claim by node, for the order audit."""
 
 
 class OutageService(LibraryService):
@@ -49,10 +53,10 @@ class OutageService(LibraryService):
     @classmethod
     @asynccontextmanager
     async def open(cls, url: str, plan: Plan) -> AsyncGenerator[LibraryService]:
-        """Find the last worker's nodes and receivers, and open a storage with the default settings."""
+        """Find the last worker's nodes and receivers, and open a storage with the plan's settings."""
         nodes = _find_on_last_worker(url, "mesh_node_state", plan)
         receivers = _find_on_last_worker(url, "mesh_messages", plan)
-        async with AsyncMeshStorage.open(url) as storage:
+        async with AsyncMeshStorage.open(settings=build_settings(url, plan)) as storage:
             yield cls(storage, plan, nodes, receivers)
 
     async def record_heartbeat(self, node: str, load: float) -> None:
@@ -60,22 +64,22 @@ class OutageService(LibraryService):
         sample = self.log.killed if node in self._killed_nodes else self.log.others
         started = monotonic()
         key = f"at {started}"
-        await _count_errors(sample, "heartbeat", self._states.merge(node, {"load": load, key: True}))
+        await count_errors(sample, "heartbeat", self._states.merge(node, {"load": load, key: True}))
         sample.heartbeats.record(monotonic() - started)
         self.log.heartbeats.add((node, key))
 
     def send(self, command_id: str, node: str, content: bytes) -> Awaitable[object]:
         """Queue a command for one node."""
-        return _count_errors(self._choose_sample(node), "send", super().send(command_id, node, content))
+        return count_errors(self._choose_sample(node), "send", super().send(command_id, node, content))
 
     def claim(self, node: str, wait: float) -> Awaitable[list[Delivery]]:
         """Wait for the node's next command, and lease it."""
-        return _count_errors(self._choose_sample(node), "claim", super().claim(node, wait))
+        return count_errors(self._choose_sample(node), "claim", super().claim(node, wait))
 
     async def acknowledge(self, node: str, claim: Delivery) -> bytes:
         """Store the result of a command, and return the command's content."""
         sample = self._choose_sample(node)
-        content = await _count_errors(sample, "ack", super().acknowledge(node, claim))
+        content = await count_errors(sample, "ack", super().acknowledge(node, claim))
         _, due = COMMAND_CONTENT.unpack(content)
         sample.commands.record(monotonic() - due)
         self.log.acknowledged.add(claim.message.id)
@@ -90,7 +94,8 @@ def _find_on_last_worker(url: str, table: str, plan: Plan) -> set[str]:
         return {node for (node,) in connection.execute(_ON_LAST_WORKER, (plan.online, table))}
 
 
-async def _count_errors(sample: Sample, name: str, call: Awaitable[T]) -> T:
+async def count_errors(sample: Sample, name: str, call: Awaitable[T]) -> T:
+    """Await a call, and add its error to the sample if it fails."""
     try:
         return await call
     except Exception as error:

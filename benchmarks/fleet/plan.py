@@ -56,6 +56,10 @@ class Plan:
     features: tuple[str, ...] = ()
     http: int = 0
     """The number of HTTP processes. With 0, the client processes call the service directly."""
+    direct: bool = False
+    """Whether the service connects to the Citus workers."""
+    rebalance: bool = False
+    """Whether shards move to a new worker before the outage. It requires `kill_worker`."""
 
     @property
     def is_disturbed(self) -> bool:
@@ -66,6 +70,23 @@ class Plan:
     def online(self) -> int:
         """The number of nodes that send heartbeats and wait for commands."""
         return self.nodes - self.nodes // 20
+
+    @property
+    def audits_order(self) -> bool:
+        """Whether the run checks the order of each node's commands."""
+        return self.rebalance and self.key
+
+    @property
+    def command_receivers(self) -> int:
+        """The number of nodes that get commands. For the order audit, each gets about one per second."""
+        return math.ceil(self.nodes / COMMAND_EVERY_S) if self.audits_order else self.online
+
+    @property
+    def outage(self) -> tuple[int, int]:
+        """The seconds at which the worker is killed and restarted."""
+        if self.rebalance:
+            return 2 * self.seconds // 3, 5 * self.seconds // 6
+        return self.seconds // 3, 2 * self.seconds // 3
 
     @property
     def broadcast_receivers(self) -> int:

@@ -15,7 +15,7 @@ from benchmarks.harness import markdown
 
 MARKER = "<!-- generated table: workers -->"
 
-_HEAD = ["Workers", "Nodes", "Holds", "Client", "Coordinator", "Busiest worker"]
+_HEAD = ["Workers", "Path", "Nodes", "Holds", "Client", "Coordinator", "Busiest worker"]
 _PROJECTIONS = ["Projected capacity", "Projected break-even", "Projected ceiling"]
 
 
@@ -34,18 +34,25 @@ def update_page(page: str, results: Sequence[Result]) -> str:
     # Batches grow with the load, so a cluster is only compared with a single server that ran the same plan.
     costs = {result.plan: result.event_cpu for result in results}
     rows = []
-    for result in sorted(results, key=lambda result: (result.plan.nodes, result.plan.workers or 0)):
+    for result in sorted(results, key=_rank):
         plan = result.plan
         cost = result.event_cpu
         if plan.workers is None or cost is None:
             continue
-        row = [str(plan.workers or "single server"), f"{plan.nodes:,}", "yes" if result.holds else "no"]
+        path = ["direct" if plan.direct else "coordinator"] if plan.workers else []
+        row = [str(plan.workers or "single server"), " + ".join([*path, *plan.features])]
+        row += [f"{plan.nodes:,}", "yes" if result.holds else "no"]
         row += [f"{cost.client:,.0f} µs", f"{cost.server:,.0f} µs"]
         if plan.workers:
-            single = costs.get(replace(plan, workers=0))
+            single = costs.get(replace(plan, workers=0, direct=False))
             row.append(f"{max(cost.workers):,.0f} µs")
             row += project(single, cost) if single else ["not measured"] * len(_PROJECTIONS)
         else:
             row += ["", "1.00", "", ""]
         rows.append(row)
-    return markdown.replace_table(page, "workers", markdown.table([*_HEAD, *_PROJECTIONS], rows))
+    return markdown.replace_table(page, "workers", markdown.table([*_HEAD, *_PROJECTIONS], rows, text_columns=2))
+
+
+def _rank(result: Result) -> tuple[tuple[str, ...], int, bool, int]:
+    plan = result.plan
+    return plan.features, plan.nodes, plan.direct, plan.workers or 0

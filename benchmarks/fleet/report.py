@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -64,6 +64,19 @@ class OutageDamage:
 
 
 @dataclass(frozen=True)
+class OrderFindings:
+    """The result of the order audit."""
+
+    queued: int
+    """The commands that were stored before their predecessor was claimed, and so could have overtaken it."""
+    reordered: int
+
+    def describe(self) -> str:
+        """Return the figures as text."""
+        return f"{self.queued:,} commands queued behind an unclaimed command, {self.reordered:,} reordered"
+
+
+@dataclass(frozen=True)
 class HttpFindings:
     """The additional measurements of a run over HTTP."""
 
@@ -104,14 +117,21 @@ class Result:
     event_cpu: EventCpu | None = None
     damage: OutageDamage | None = None
     http: HttpFindings | None = None
+    order: OrderFindings | None = None
 
     def find_violations(self) -> list[str]:
         """Return the broken guarantees. A fleet that is merely too large breaks none."""
         violations = []
         if self.plan.is_disturbed and (self.unfinished or self.duplicated):
             violations.append("commands were lost, unfinished or acknowledged twice")
-        if self.damage and any(astuple(self.damage)):
-            violations.append(self.damage.describe())
+        if damage := self.damage:
+            has_spread = damage.errors_on_other_workers and not self.plan.rebalance  # A rebalance involves all workers.
+            if has_spread or damage.lost_heartbeats or damage.lost_acknowledgements:
+                violations.append(damage.describe())
+        if self.order and self.order.reordered:
+            violations.append(self.order.describe())
+        if self.order and not self.order.queued:
+            violations.append("no commands queued up, so their order was not tested: raise --nodes")
         if self.plan.is_disturbed and self.http and (self.http.false_alerts or self.http.missed_alerts):
             violations.append(self.http.describe())
         if "HTTP 500" in self.errors:
@@ -126,9 +146,10 @@ class Result:
         soak = ", with a restart" if self.plan.soak else ""
         names = {None: "", 0: ", single server", 1: ", 1 worker"}
         workers = names.get(self.plan.workers, f", {self.plan.workers} workers")
+        direct = ", direct" if self.plan.direct else ""
         http = {0: "", 1: ", HTTP"}.get(self.plan.http, f", {self.plan.http} HTTP processes")
         features = "".join(f" + {feature}" for feature in self.plan.features)
-        return f"{_NAMES[self.plan.service]}{http}{features}{key}{processes}{workers}{soak}"
+        return f"{_NAMES[self.plan.service]}{http}{features}{key}{processes}{workers}{direct}{soak}"
 
     def format_cells(self) -> dict[str, str]:
         """Return the figures by column heading."""
@@ -158,7 +179,8 @@ class Result:
     def describe(self) -> str:
         """Return all figures as text."""
         cells = "; ".join(f"{heading}: {cell}" for heading, cell in self.format_cells().items())
-        details = "".join(f"\n  {detail.describe()}" for detail in (self.event_cpu, self.damage, self.http) if detail)
+        findings = (self.event_cpu, self.damage, self.order, self.http)
+        details = "".join(f"\n  {detail.describe()}" for detail in findings if detail)
         return (
             f"{cells}\n  {self.unfinished:,} commands lost or unfinished, {self.duplicated:,} acknowledged twice; "
             f"{self.marked_lost:,} nodes marked as lost; RSS {self.rss >> 20} MiB; errors {self.errors}; "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
@@ -17,6 +17,7 @@ import psycopg
 from benchmarks.fleet.client import COMMAND_PREFIX, SERVICES, Client, serve
 from benchmarks.fleet.features import prepare_database
 from benchmarks.fleet.http_group import HttpGroup
+from benchmarks.fleet.ordering import audit_order
 from benchmarks.fleet.outage import count_lost
 from benchmarks.fleet.plan import ALERT_PREFIX, LEASE_S, LOST_AFTER_S, RETRY_WITHIN_S, Plan, parse_node_id
 from benchmarks.fleet.report import Broadcast, EventCpu, HttpFindings, OutageDamage, Result
@@ -31,6 +32,7 @@ from benchmarks.fleet.server import (
     start_server,
 )
 from benchmarks.harness import processes
+from mesh_storage import schema
 
 T = TypeVar("T")
 
@@ -97,14 +99,22 @@ def run_fleet(plan: Plan, url: str | None) -> Result:
         if url is None:
             if plan.workers is None:
                 server = stack.enter_context(start_server())
+            elif plan.rebalance:  # Each move takes seconds, so there are only three shards for each worker.
+                server = stack.enter_context(start_citus(plan.workers + 1, shards=3 * (plan.workers + 1)))
             else:
                 server = stack.enter_context(start_citus(plan.workers))
             url = server.url
         elif plan.service == "library":
             plan = replace(plan, workers=count_workers(url) or None)
-        url = stack.enter_context(create_database(url, distributed=bool(plan.workers)))
+        if plan.rebalance and isinstance(server, CitusServers):
+            # This run uses the cluster's own database, because an unfinished move would block DROP DATABASE.
+            server.reserve_first_worker()
+        else:
+            url = stack.enter_context(create_database(url, distributed=bool(plan.workers)))
         SERVICES[plan.service].populate(url, plan)
         service_url = prepare_database(url, plan)
+        if plan.workers:
+            schema.distribute(url)
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute("VACUUM ANALYZE")
             if server is not None:
@@ -143,7 +153,10 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         time.sleep(2)
         unfinished, duplicated = _verify(plan, clients, url)
     unfinished = max(unfinished, pending)
-    damage = _assess_outage(clients, url, deadline) if plan.kill_worker else None
+    damage = None
+    if plan.kill_worker:
+        damage = _assess_outage(clients, url, deadline)
+        _, duplicated = _verify(plan, clients, url)  # A command can come back while the assessment waits.
     http = None
     if plan.http:
         alerts = _read_alerts(url)
@@ -164,10 +177,11 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         server_cpu=round(sum(server_seconds) / elapsed, 3) if pids else None,
         rss=total.rss,
         bytes_per_node=memory // plan.online,
-        broadcast=None if unfinished or plan.features or plan.http else _run_broadcast(plan, clients),
+        broadcast=None if unfinished or plan.features or plan.http or plan.rebalance else _run_broadcast(plan, clients),
         event_cpu=event_cpu,
         damage=damage,
         http=http,
+        order=audit_order(clients.call(Client.read_outage_log)) if plan.audits_order else None,
     )
 
 
@@ -247,18 +261,30 @@ def _sample_traffic(
         samples[-1].degraded_seconds = int(not samples[-1].is_normal)
         on_second(second)
         if plan.kill_worker and isinstance(server, CitusServers):
-            if second == plan.seconds // 3:
-                server.kill_last_worker()
-                print(f"{time.monotonic() - begun:5.0f} s: killed a worker", flush=True)
-            elif second == 2 * plan.seconds // 3:
-                server.start_last_worker()
-                print(f"{time.monotonic() - begun:5.0f} s: restarted the worker", flush=True)
+            for step in _disturb_cluster(plan, server, second):
+                print(f"{time.monotonic() - begun:5.0f} s: {step}", flush=True)
     if plan.overload_seconds:
         during = Sample.combine(samples[plan.overload_start : plan.overload_end])
         print(f"{plan.overload:g} times the rate, {plan.overload_start} to {plan.overload_end} s: {during.describe()}")
         recovery = find_recovery(samples[plan.overload_end :])
         print("not recovered by the end" if recovery is None else f"recovered {recovery} s after the load dropped")
     return Sample.combine(samples)
+
+
+def _disturb_cluster(plan: Plan, servers: CitusServers, second: int) -> Iterator[str]:
+    """Run the steps that are due in this second, and yield a description of each."""
+    kill_at, restart_at = plan.outage
+    if plan.rebalance and second == plan.seconds // 10:
+        servers.start_rebalance()
+        yield "added a worker"
+    elif second == kill_at:
+        if plan.rebalance:
+            yield servers.verify_rebalance()
+        servers.kill_last_worker()
+        yield "killed a worker"
+    elif second == restart_at:
+        servers.start_last_worker()
+        yield "restarted the worker"
 
 
 def find_recovery(samples: Sequence[Sample]) -> int | None:

@@ -19,6 +19,12 @@ from benchmarks.harness import processes
 from mesh_storage.embedded.server import EmbeddedServer
 from tools.citus_cluster import TIMEOUT_S, ClusterError, LocalCluster, citus_database, local_cluster, url_on
 
+_SHARDS_ON_WORKER = """
+    SELECT logicalrelid::text, count(*) FILTER (WHERE (nodename, nodeport) = (%s, %s))
+    FROM pg_dist_shard JOIN pg_dist_shard_placement USING (shardid)
+    WHERE shardminvalue IS NOT NULL GROUP BY 1 ORDER BY 1
+"""
+
 
 class BundledServer:
     """A bundled server with durable commits, which listens on a Unix socket."""
@@ -69,6 +75,29 @@ class CitusServers:
         """The process ids of the postmasters, starting with the coordinator's."""
         return [server.pid for server in self._servers]
 
+    def reserve_first_worker(self) -> None:
+        """Take the first worker out of the empty cluster, so that it can join during the run."""
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            connection.execute("SELECT citus_remove_node(%s, %s)", self._servers[1].address)
+
+    def start_rebalance(self) -> None:
+        """Add the reserved worker, and start moving shards to it in the background."""
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            connection.execute("SELECT citus_add_node(%s, %s)", self._servers[1].address)
+            connection.execute("SELECT citus_rebalance_start()")
+
+    def verify_rebalance(self) -> str:
+        """Check that the rebalance has finished and moved shards of every table, and return a summary."""
+        with psycopg.connect(self.url) as connection:
+            jobs = connection.execute("SELECT state, finished_at - started_at, details FROM citus_rebalance_status()")
+            state, duration, details = jobs.fetchone() or ("not started", None, None)
+            moved = dict[str, int](connection.execute(_SHARDS_ON_WORKER, self._servers[1].address).fetchall())
+        if state != "finished" or not duration:
+            raise ClusterError(f"the rebalance is {state}: raise --seconds, unless a move has failed: {details}")
+        if not moved or not all(moved.values()):
+            raise ClusterError(f"the new worker did not get shards of every table: {moved}")
+        return f"the rebalance took {duration.total_seconds():.0f} s, and moved these shards: {moved}"
+
     def kill_last_worker(self) -> None:
         """Send SIGKILL to all processes of the last worker."""
         worker = self._servers[-1]
@@ -90,9 +119,11 @@ LocalServers = BundledServer | CitusServers
 
 
 @contextmanager
-def start_citus(workers: int) -> Generator[CitusServers]:
-    """Start a cluster with 32 shards. For 0 workers, start a plain server of the same PostgreSQL build."""
-    with local_cluster(workers, parameters={"citus.shard_count": "32"}) as cluster:
+def start_citus(workers: int, *, shards: int = 32) -> Generator[CitusServers]:
+    """Start a cluster. For 0 workers, start a plain server of the same PostgreSQL build."""
+    # With the default interval, each shard move waits 5 s for its replication to start.
+    parameters = {"citus.shard_count": str(shards), "wal_retrieve_retry_interval": "200ms"}
+    with local_cluster(workers, parameters=parameters) as cluster:
         if not workers:
             _unload_citus(cluster)
         yield CitusServers(cluster)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -11,9 +12,10 @@ import pytest
 from benchmarks import distributed
 from benchmarks.fleet import projection, report
 from benchmarks.fleet.__main__ import main
+from benchmarks.fleet.ordering import audit_order
 from benchmarks.fleet.outage import OutageLog, count_lost
 from benchmarks.fleet.plan import Plan
-from benchmarks.fleet.report import EventCpu
+from benchmarks.fleet.report import EventCpu, OrderFindings, OutageDamage
 from benchmarks.fleet.server import start_citus, start_server
 from benchmarks.workloads.distributed_client import OPERATIONS
 from mesh_storage import MeshStorage, Message
@@ -31,14 +33,17 @@ def test_workers_table_projects_from_the_single_server_of_the_same_size(tmp_path
     for nodes, server, workers in [(10, 100, []), (10, 200, [50]), (10, 25, [100, 125]), (20, 25, [50])]:
         plan = Plan("library", nodes, 60, workers=len(workers))
         report.save(path, replace(bundled, plan=plan, holds=True, event_cpu=EventCpu(9, server, workers)))
+    plan = Plan("library", 10, 60, workers=2, direct=True)
+    report.save(path, replace(bundled, plan=plan, holds=True, event_cpu=EventCpu(9, 10, [50, 50])))
     page = tmp_path / "citus.md"
     page.write_text(f"{projection.MARKER}\n\n| old |\n")
     main(["--json", str(path), "--page", str(page)])
     assert page.read_text().splitlines()[4:] == [
-        "| single server | 10 | yes | 9 µs | 100 µs |  | 1.00 |  |  |",
-        "| 1 | 10 | yes | 9 µs | 200 µs | 50 µs | 0.50 | never | 0.50 |",
-        "| 2 | 10 | yes | 9 µs | 25 µs | 125 µs | 0.80 | 3 workers | 4.00 |",
-        "| 1 | 20 | yes | 9 µs | 25 µs | 50 µs | not measured | not measured | not measured |",
+        "| single server |  | 10 | yes | 9 µs | 100 µs |  | 1.00 |  |  |",
+        "| 1 | coordinator | 10 | yes | 9 µs | 200 µs | 50 µs | 0.50 | never | 0.50 |",
+        "| 2 | coordinator | 10 | yes | 9 µs | 25 µs | 125 µs | 0.80 | 3 workers | 4.00 |",
+        "| 2 | direct | 10 | yes | 9 µs | 10 µs | 50 µs | 2.00 | 1 worker | 10.00 |",
+        "| 1 | coordinator | 20 | yes | 9 µs | 25 µs | 50 µs | not measured | not measured | not measured |",
     ]
     assert not page.with_suffix(".svg").exists()
 
@@ -58,6 +63,49 @@ def test_outage_audit_finds_lost_heartbeats_and_acknowledgements(mesh_storage_da
         storage.messages.ack(delivery, result=b"ok")
         log = OutageLog(heartbeats={("node", "kept"), ("node", "lost")}, acknowledged={"a", "b", "c"})
         assert count_lost(url, [log]) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    ("claims", "reordered"),
+    [
+        pytest.param("a b c", 0, id="in order"),
+        pytest.param("a c b", 0, id="overlapping sends"),
+        pytest.param("a b f", 0, id="failed send commits late"),
+        pytest.param("a a b", 0, id="lease expired"),
+        pytest.param("b a c", 1, id="overtaken"),
+        pytest.param("a b a", 1, id="back after its successor"),
+        pytest.param("ab c", 1, id="claimed together"),
+    ],
+)
+def test_order_audit_compares_sends_and_claims_across_processes(claims: str, reordered: int) -> None:
+    sender = OutageLog(sends={"f": (0, math.inf), "a": (1, 2), "b": (3, 5), "c": (4, 6)})
+    receiver = OutageLog(claims={"node": [(time, list(ids)) for time, ids in enumerate(claims.split(), 10)]})
+    assert audit_order([sender, receiver]).reordered == reordered
+
+
+def test_order_audit_counts_only_commands_that_could_overtake() -> None:
+    sends = {"a": (1, 2), "b": (4, 5), "c": (6, 7)}
+    log = OutageLog(sends=sends, claims={"node": [(3, ["a"]), (8, ["b"]), (9, ["c"])]})
+    assert audit_order([log]) == OrderFindings(queued=1, reordered=0)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"unfinished": 1},
+        {"duplicated": 1},
+        {"damage": OutageDamage(0, 1, 0)},
+        {"damage": OutageDamage(0, 0, 1)},
+        {"order": OrderFindings(queued=9, reordered=1)},
+        {"order": OrderFindings(queued=0, reordered=0)},
+    ],
+)
+def test_rebalance_fails_for_each_broken_guarantee(fault: dict[str, object]) -> None:
+    plan = Plan("library", 100, 60, key=True, workers=2, kill_worker=True, rebalance=True)
+    recorded = report.load(ROOT / "benchmarks/fleet.json")[0]
+    passed = replace(recorded, plan=plan, unfinished=0, damage=OutageDamage(1, 0, 0), order=OrderFindings(9, 0))
+    assert not passed.find_violations()
+    assert replace(passed, **fault).find_violations()
 
 
 @pytest.mark.slow
@@ -90,3 +138,16 @@ def test_killed_worker_affects_only_its_own_nodes(capsys: pytest.CaptureFixture[
     output = capsys.readouterr().out
     assert "heartbeat: UnavailableError" in output
     assert " 0 errors on other workers; 0 heartbeats and 0 acknowledgements lost" in output
+
+
+@needs_citus
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("path", [[], ["--direct"]], ids=["coordinator", "direct"])
+@needs_linux("the benchmark reads /proc")
+def test_rebalanced_fleet_loses_and_reorders_nothing(path: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    main(["--nodes", "900", "--seconds", "36", "--workers", "2", "--rebalance", "--key", *path])
+    output = capsys.readouterr().out
+    assert "moved these shards" in output
+    assert "heartbeat: UnavailableError" in output
+    assert " 0 reordered" in output
