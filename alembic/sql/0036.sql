@@ -5,7 +5,7 @@
 -- changed. A shard that is local under the share lock therefore stays local until the commit.
 --
 -- Only a table's owner may take that lock, so the function runs as the owner. It takes only the share lock, and only
--- for a role that could get the same lock by writing through Citus. Any refusal is an error, which releases the lock.
+-- for a role that could get the same lock by writing through Citus.
 
 -- part: upgrade
 DO $do$
@@ -25,7 +25,7 @@ BEGIN
     PERFORM pg_catalog.set_config('citus.multi_shard_modify_mode', 'sequential', true);
 
     -- For a client, a worker's address may lead to another cluster with the same shard ids. A worker may also have
-    -- another version of Citus, or another default role. The guard therefore compares this text with the coordinator's.
+    -- another version of Citus, or another default role. A client therefore compares this text with the coordinator's.
     IF pg_catalog.to_regproc(namespace || '.mesh_session_identity') IS NULL THEN
         EXECUTE format(
             'CREATE FUNCTION mesh_session_identity() RETURNS text LANGUAGE sql STABLE AS %L',
@@ -39,15 +39,15 @@ BEGIN
         GRANT EXECUTE ON FUNCTION mesh_session_identity() TO PUBLIC;
     END IF;
 
-    -- `shards` is sorted, and belongs to the node states or to the deliveries, whose lock also covers their colocated
-    -- tables. `name_shards` has the shard to which the caller will write each of the `names`.
+    -- `shards` has the shard to which the caller will write each of the `names`. They are shards of the node states or
+    -- of the deliveries, whose lock also covers the colocated tables. A shard's range never changes, so it can be
+    -- checked before the lock. Its placement needs a snapshot from after the lock.
     EXECUTE format($create$
-        CREATE OR REPLACE FUNCTION mesh_guard_shards(
-            identity text, of_states boolean, shards bigint[], names text[], name_shards bigint[]
-        ) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L
+        CREATE OR REPLACE FUNCTION mesh_guard_shards(of_states boolean, names varchar[], shards bigint[])
+        RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS %L
     $create$, format($body$
         DECLARE
-            target regclass := CASE WHEN of_states THEN %2$L::regclass ELSE %3$L::regclass END;
+            target regclass := CASE WHEN of_states THEN %L::regclass ELSE %L::regclass END;
             shard bigint;
         BEGIN
             IF NOT has_table_privilege(
@@ -55,33 +55,23 @@ BEGIN
             ) THEN
                 RAISE insufficient_privilege USING MESSAGE = 'permission denied for table ' || target;
             END IF;
-            IF identity IS DISTINCT FROM %1$s.mesh_session_identity()
-                OR current_setting('transaction_isolation') <> 'read committed'
-            THEN
-                RAISE serialization_failure USING MESSAGE = 'the session does not match the coordinator''s';
-            END IF;
-            PERFORM lock_shard_metadata(5, shards);  -- ShareLock
-            FOREACH shard IN ARRAY shards LOOP
-                PERFORM FROM pg_dist_placement
-                WHERE shardid = shard AND groupid = (SELECT groupid FROM pg_dist_local_group);
-                IF NOT FOUND OR (shard = ANY(name_shards)) IS NOT TRUE THEN
-                    RAISE serialization_failure USING MESSAGE = 'a shard is not on this worker';
-                END IF;
-            END LOOP;
-            IF (name_shards <@ shards AND array_dims(names) = array_dims(name_shards)) IS NOT TRUE THEN
-                RAISE serialization_failure USING MESSAGE = 'a row has no locked shard';
-            END IF;
-            FOR place IN array_lower(names, 1) .. array_upper(names, 1) LOOP
-                IF (get_shard_id_for_distribution_column(target, names[place]) = name_shards[place]) IS NOT TRUE THEN
+            FOR place IN 1 .. cardinality(names) LOOP
+                IF (get_shard_id_for_distribution_column(target, names[place]) = shards[place]) IS NOT TRUE THEN
                     RAISE serialization_failure USING MESSAGE = 'a row belongs to another shard';
                 END IF;
+                CONTINUE WHEN shard = shards[place];
+                -- Mode 5 is the share lock. Unlike PERFORM, an assignment does not start the executor.
+                shard := CASE WHEN lock_shard_metadata(5, ARRAY[shards[place]]) IS NOT NULL THEN shards[place] END;
+                PERFORM FROM pg_dist_placement
+                WHERE shardid = shard AND groupid = (SELECT groupid FROM pg_dist_local_group);
+                IF NOT FOUND OR current_setting('transaction_isolation') <> 'read committed' THEN
+                    RAISE serialization_failure USING MESSAGE = 'a shard may have left this worker';
+                END IF;
             END LOOP;
-        EXCEPTION WHEN internal_error THEN  -- For the client, this SQLSTATE would leave the outcome unknown.
-            RAISE serialization_failure USING MESSAGE = 'a shard no longer exists';
         END
-    $body$, namespace, namespace || '.mesh_node_state', namespace || '.mesh_deliveries'));
+    $body$, namespace || '.mesh_node_state', namespace || '.mesh_deliveries'));
     IF is_new THEN
-        GRANT EXECUTE ON FUNCTION mesh_guard_shards(text, boolean, bigint[], text[], bigint[]) TO PUBLIC;
+        GRANT EXECUTE ON FUNCTION mesh_guard_shards(boolean, varchar[], bigint[]) TO PUBLIC;
     END IF;
 END $do$
 

@@ -43,12 +43,10 @@ SHARD_TABLES = Statement(
     """
 )
 GUARD = Statement(
-    "SELECT FROM mesh_guard_shards(:identity, :of_states, :shards, :names, :name_shards)",
+    "SELECT mesh_guard_shards(:of_states, :names, :shards) IS NULL",
     planned_by_length=True,
-    identity="text",
+    names="varchar[]",
     shards="bigint[]",
-    names="text[]",
-    name_shards="bigint[]",
 )
 
 
@@ -112,11 +110,9 @@ class DirectLayout:
         table = "mesh_node_state" if of_states else "mesh_deliveries"
         by_id = {self._find_group(shard, table).ids[table]: own for shard, own in names.items()}
         return GUARD, {
-            "identity": self.identity,
             "of_states": of_states,
-            "shards": sorted(by_id),
             "names": [name for own in by_id.values() for name in own],
-            "name_shards": [shard_id for shard_id, own in by_id.items() for _ in own],
+            "shards": [shard_id for shard_id, own in by_id.items() for _ in own],
         }
 
     def build_poll(self, worker: int) -> Statement:

@@ -145,6 +145,18 @@ def test_unreachable_worker_is_reported_once_and_used_again_later(cluster, open_
     assert f"{worker[0]}:{worker[1]}" in warning.getMessage()
 
 
+def test_address_that_leads_to_another_cluster_is_not_used(cluster, new_cluster, monkeypatch, caplog):
+    with new_cluster() as other:
+        other.deploy()
+        monkeypatch.setattr(
+            "mesh_storage.sharding.direct_layout.WorkerAddress", lambda host, port, _: (host, port, other.name)
+        )
+        with opened(cluster.url(), citus_direct=True) as storage:
+            serve(storage, unique())
+        assert sql(other.url(), "SELECT id FROM mesh_messages UNION ALL SELECT node_id FROM mesh_node_state") == []
+    assert "its cluster" in list_warnings(caplog)[0].getMessage()
+
+
 def test_missing_guard_is_reported_once(cluster, open_direct, caplog):
     sql(cluster.url(), "REVOKE EXECUTE ON FUNCTION mesh_guard_shards FROM PUBLIC")
     try:

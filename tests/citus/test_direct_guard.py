@@ -15,10 +15,10 @@ from tests.citus.test_direct import wait_until_direct
 from tests.support.helpers import listening, opened
 from tests.support.processes import eventually
 
-GUARD = "SELECT mesh_guard_shards(coalesce(%s, mesh_session_identity()), false, %s, %s, %s)"
+GUARD = "SELECT mesh_guard_shards(false, %s, %s)"
 REMOVALS = {
     "nothing": ("BEGIN", "BEGIN"),
-    "lock": ("PERFORM lock_shard_metadata(5, shards);", ""),
+    "lock": ("lock_shard_metadata(5, ARRAY[shards[place]])", "1"),
     "guard": ("BEGIN", "BEGIN RETURN;"),
 }
 
@@ -30,11 +30,11 @@ def storage(cluster):
 
 
 @contextmanager
-def removing(cluster, part):
-    """Remove a part of the guard during the block."""
+def editing_guard(cluster, replacement):
+    """Replace a part of the guard during the block."""
     owner_url = cluster.url(username=cluster.migrator)
     ((definition,),) = sql(owner_url, "SELECT pg_get_functiondef('mesh_guard_shards'::regproc)")
-    sql(owner_url, definition.replace(*REMOVALS[part]))
+    sql(owner_url, definition.replace(*replacement))
     try:
         yield
     finally:
@@ -57,13 +57,16 @@ def move(cluster, name, table="mesh_deliveries", mode="block_writes"):
 
 
 def split(cluster, name, table="mesh_deliveries", mode="block_writes"):
+    shard, source, other = locate(cluster, name, table)
+    # An online split can hang in Citus 13.2.2 if a part stays on its worker; see docs/citus.md.
+    targets = (source if mode == "block_writes" else other, other)
+    nodes = {row[:2]: row[2] for row in sql(cluster.url(), "SELECT nodename, nodeport, nodeid FROM pg_dist_node")}
     query = """
         SELECT citus_split_shard_by_split_points(
-            shardid, ARRAY[((shardminvalue::bigint + shardmaxvalue::bigint) / 2)::text],
-            ARRAY(SELECT nodeid FROM pg_dist_node WHERE groupid <> 0 LIMIT 2), %s
+            shardid, ARRAY[((shardminvalue::bigint + shardmaxvalue::bigint) / 2)::text], %s::int[], %s
         ) FROM pg_dist_shard WHERE shardid = %s
     """
-    sql(cluster.url(), query, mode, locate(cluster, name, table)[0])
+    sql(cluster.url(), query, [nodes[worker] for worker in targets], mode, shard)
 
 
 def drain(cluster, name, table="mesh_deliveries", mode="block_writes"):
@@ -87,7 +90,7 @@ def keeping_old_shard(cluster, name, table):
 def test_write_with_a_stale_map_is_lost_only_without_the_guard(cluster, storage, monkeypatch, change, removed):
     monkeypatch.setattr("mesh_storage.sync.postgres.shards._MAX_AGE_S", math.inf)
     node = unique()
-    with removing(cluster, removed), keeping_old_shard(cluster, node, "mesh_node_state"):
+    with editing_guard(cluster, REMOVALS[removed]), keeping_old_shard(cluster, node, "mesh_node_state"):
         wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))
         change(cluster, node, "mesh_node_state")
         storage.node_states.put(node, "after")
@@ -124,7 +127,10 @@ def test_write_that_commits_during_a_change_is_lost_only_without_the_lock(cluste
             assert may_commit.wait(60)
 
     waiting = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
-    with removing(cluster, removed), keeping_old_shard(cluster, sent.to_node, "mesh_deliveries") as worker:
+    with (
+        editing_guard(cluster, REMOVALS[removed]),
+        keeping_old_shard(cluster, sent.to_node, "mesh_deliveries") as worker,
+    ):
         wait_until_direct(cluster, lambda: storage.messages.claim(sent.to_node))
         with listening("after_cursor_execute", pause), ThreadPoolExecutor(2) as threads:
             sending = threads.submit(storage.messages.send, sent)
@@ -172,30 +178,33 @@ def test_guard_gives_no_role_a_lock_that_it_could_not_get_by_writing(cluster):
     reader = cluster.create_role("reader")
     schema.grants(cluster.url(username=cluster.migrator), service=cluster.service, reader=reader, apply=True)
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
-        sql(cluster.url(worker, username=reader), GUARD, None, [shard], [name], [shard])
+        sql(cluster.url(worker, username=reader), GUARD, [name], [shard])
 
     locks = "SELECT classid, objid, objsubid, mode FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
     with psycopg.connect(cluster.url(worker, username=cluster.service)) as service:
         service.execute("DELETE FROM mesh_deliveries WHERE receiver = %s", [name])
         of_write = service.execute(locks).fetchall()
         service.rollback()
-        service.execute(GUARD, [None, [shard], [name], [shard]])
+        service.execute(GUARD, [[name], [shard]])
         assert service.execute(locks).fetchall() == of_write != []
 
 
-def test_guard_refuses_other_clusters_and_shards_without_rows(cluster):
+def test_guard_refuses_other_tables_and_old_snapshots(cluster):
     name = unique()
     shard, worker, _ = locate(cluster, name)
     foreign, _, _ = locate(cluster, name, "mesh_messages")
-    for arguments in (
-        ("another cluster", [shard], [name], [shard]),
-        (None, [foreign], [name], [foreign]),
-        (None, [shard, foreign], [name], [shard]),
-        (None, [shard, foreign], [name], [shard, foreign]),
-        (None, [shard, foreign], f"[0:1]={{{name},{name}}}", f"[0:1]={{{foreign},{shard}}}"),
-    ):
-        with pytest.raises(psycopg.errors.SerializationFailure):
-            sql(cluster.url(worker, username=cluster.service), GUARD, *arguments)
+    for isolation, given in (("read committed", foreign), ("repeatable read", shard)):
+        with psycopg.connect(cluster.url(worker, username=cluster.service)) as service:
+            service.execute(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
+            with pytest.raises(psycopg.errors.SerializationFailure):
+                service.execute(GUARD, [[name], [given]])
+
+
+def test_internal_error_of_the_guard_leads_to_the_coordinator(cluster, storage):
+    node = unique()
+    wait_until_direct(cluster, lambda: storage.node_states.put(node, "before"))
+    with editing_guard(cluster, ("BEGIN", "BEGIN RAISE internal_error;")):
+        assert storage.node_states.put(node, "after").state == "after"
 
 
 @pytest.mark.parametrize("is_cleared", [True, False])

@@ -154,6 +154,7 @@ class AsyncBatchSender:
         if not calls:
             return []
         if link is not None and self._direct is not None:
+            await link.check_connection(transaction)
             on_shards = AsyncShardBatch(link.layout, self._operation, [call.item for call in calls])
             return ["separate" if row is None else row for row in await on_shards.run(transaction, self._direct)]
         if _is_follower(calls[-1]):

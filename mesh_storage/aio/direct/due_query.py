@@ -120,6 +120,7 @@ class AsyncDueQuery:
         try:
             async with await link.pool.acquire(_OPTIONS, deadline) as transaction:
                 transaction.connection.deadline = deadline
+                await link.check_connection(transaction)
                 (row,) = await transaction.fetch_all(link.layout.build_poll(worker), self._cursor.parameters(names))
         except (MeshStorageError, MissingShardError) as error:
             link.note_failure(error)

@@ -8,12 +8,14 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
+from weakref import WeakSet
 
 from mesh_storage.aio.concurrency import join_owned, start, wait_at_most
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.shards import load_shard_map
-from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, ConfigurationError, MeshStorageError
 from mesh_storage.postgres.connect.conninfo import worker_arguments
 from mesh_storage.postgres.connect.session_settings import as_options
 from mesh_storage.postgres.connect.target import Server
@@ -55,6 +57,7 @@ class AsyncWorkerLink:
         self.is_verified = False
         self._has_failed = False
         self._lock = threading.Lock()
+        self._checked = WeakSet[object]()
         self._probe: Any = None
         self._probed_at = -math.inf
 
@@ -68,6 +71,13 @@ class AsyncWorkerLink:
         if not self._has_failed and (remaining := self._probed_at + _PATIENCE_S - now()) > 0:
             await wait_at_most(self._probe, remaining)
         return self.is_verified
+
+    async def check_connection(self, transaction: AsyncTransaction) -> None:
+        """Before a connection's first use, check that it leads to the coordinator's cluster, as the same role."""
+        if transaction.connection not in self._checked:
+            if await transaction.fetch_one(IDENTITY) != (self.layout.identity,):
+                raise ConfigurationError("its cluster, its version of Citus or the role differs from the coordinator's")
+            self._checked.add(transaction.connection)
 
     def note_failure(self, error: Exception) -> None:
         """Read the layout and probe the worker again, unless the error says nothing about them."""
@@ -84,8 +94,8 @@ class AsyncWorkerLink:
         problem = None
         try:
             async with await self.pool.acquire(_PROBING) as transaction:
-                if await transaction.fetch_one(IDENTITY) != (self.layout.identity,):
-                    problem = "its cluster, its version of Citus or the session's role differs from the coordinator's"
+                self._checked.discard(transaction.connection)
+                await self.check_connection(transaction)
         except MeshStorageError as error:
             problem = str(error)
         if problem is not None and not self._has_failed and not self.pool.closed:

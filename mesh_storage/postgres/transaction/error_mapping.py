@@ -144,6 +144,9 @@ def is_rejected(error: MeshStorageError) -> bool:
 
     An error without a SQLSTATE proves nothing, because the driver also raises errors while it decodes a result.
     """
+    cause = error.__cause__
+    if isinstance(cause, psycopg.Error) and "mesh_guard_shards" in (cause.diag.context or ""):
+        return True  # The guard precedes the write. Citus reports an internal error if its shard has just been split.
     return error.sqlstate is not None and not error.sqlstate.startswith(_UNKNOWN_OUTCOME)
 
 

@@ -122,6 +122,7 @@ class DueQuery:
         try:
             with link.pool.acquire(_OPTIONS, deadline) as transaction:
                 transaction.connection.deadline = deadline
+                link.check_connection(transaction)
                 (row,) = transaction.fetch_all(link.layout.build_poll(worker), self._cursor.parameters(names))
         except (MeshStorageError, MissingShardError) as error:
             link.note_failure(error)

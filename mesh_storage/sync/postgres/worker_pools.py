@@ -10,8 +10,9 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakSet
 
-from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError
+from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, ConfigurationError, MeshStorageError
 from mesh_storage.postgres.connect.conninfo import worker_arguments
 from mesh_storage.postgres.connect.session_settings import as_options
 from mesh_storage.postgres.connect.target import Server
@@ -24,6 +25,7 @@ from mesh_storage.sync.concurrency import join_owned, start, wait_at_most
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
 from mesh_storage.sync.postgres.shards import load_shard_map
+from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import keep_for_parent, renew_after_fork
 
@@ -57,6 +59,7 @@ class WorkerLink:
         self.is_verified = False
         self._has_failed = False
         self._lock = threading.Lock()
+        self._checked = WeakSet[object]()
         self._probe: Any = None
         self._probed_at = -math.inf
 
@@ -70,6 +73,13 @@ class WorkerLink:
         if not self._has_failed and (remaining := self._probed_at + _PATIENCE_S - now()) > 0:
             wait_at_most(self._probe, remaining)
         return self.is_verified
+
+    def check_connection(self, transaction: Transaction) -> None:
+        """Before a connection's first use, check that it leads to the coordinator's cluster, as the same role."""
+        if transaction.connection not in self._checked:
+            if transaction.fetch_one(IDENTITY) != (self.layout.identity,):
+                raise ConfigurationError("its cluster, its version of Citus or the role differs from the coordinator's")
+            self._checked.add(transaction.connection)
 
     def note_failure(self, error: Exception) -> None:
         """Read the layout and probe the worker again, unless the error says nothing about them."""
@@ -86,8 +96,8 @@ class WorkerLink:
         problem = None
         try:
             with self.pool.acquire(_PROBING) as transaction:
-                if transaction.fetch_one(IDENTITY) != (self.layout.identity,):
-                    problem = "its cluster, its version of Citus or the session's role differs from the coordinator's"
+                self._checked.discard(transaction.connection)
+                self.check_connection(transaction)
         except MeshStorageError as error:
             problem = str(error)
         if problem is not None and not self._has_failed and not self.pool.closed:
