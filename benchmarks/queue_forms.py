@@ -1,11 +1,12 @@
 """Compare each special form of a queue statement with the general form that could replace it.
 
-A special form is kept only while the general form takes more than 1.1 times as long.
+A special form is kept only while the general form takes more than 1.1 times its elapsed time or client CPU.
 """
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from datetime import timedelta
 from statistics import median
 from typing import Any
@@ -30,7 +31,7 @@ def _compare_sends() -> Comparisons:
     general = enqueue.send_each(keyed=False)
     one: dict[str, Any] = {"id": "new", "from_node": "api", "to_node": "node", "content": CONTENT, "position": 0}
     one |= dict.fromkeys(("timestamp", "delay", "expires", "key"))
-    many = _as_arrays(one, 100) | {"id": [f"new-{number}" for number in range(100)], "position": [*range(100)]}
+    many = _as_arrays(one, 1000) | {"id": [f"new-{number}" for number in range(1000)], "position": [*range(1000)]}
     options = {"delay": timedelta(0), "expires": None, "receivers": ["node"]}
     return {
         "SEND": ([(enqueue.SEND[False, False], one | options)], [(general, _as_arrays(one))]),
@@ -68,18 +69,18 @@ def _compare_acks(leased: list[Delivery]) -> Comparisons:
     }
 
 
-def _time(storage: MeshStorage, steps: list[Step]) -> float:
+def _time(storage: MeshStorage, steps: list[Step], clock: Callable[[], float]) -> float:
     with storage.begin() as uow:
         uow.state.find("begin")
-        started = time.perf_counter()
-        counts = [uow._transaction.execute(*step) for step in steps]  # noqa: SLF001
-        seconds = time.perf_counter() - started
+        started = clock()
+        counts = [uow._transaction.execute(*step) for step in steps]
+        seconds = clock() - started
         uow.rollback()
     assert all(counts), "a statement found no row"
     return seconds
 
 
-def measure(storage: MeshStorage, rounds: int) -> dict[str, float]:
+def measure(storage: MeshStorage, rounds: int, clock: Callable[[], float] = time.perf_counter) -> dict[str, float]:
     """Return how many times as long each general form takes, as the median of interleaved rounds."""
     storage.messages.send_many(
         Message(id=f"{receiver}-{number}", from_node="api", to_node=receiver, content=CONTENT)
@@ -88,12 +89,13 @@ def measure(storage: MeshStorage, rounds: int) -> dict[str, float]:
     )
     leased = storage.messages.claim(_RECEIVERS[0], limit=100, lease=3600)
     return {
-        name: median(_time(storage, general) / _time(storage, special) for _ in range(rounds))
+        name: median(_time(storage, general, clock) / _time(storage, special, clock) for _ in range(rounds))
         for name, (special, general) in (_compare_acks(leased) | _compare_claims() | _compare_sends()).items()
     }
 
 
 if __name__ == "__main__":
-    with MeshStorage.open("memory:") as temporary:
-        for form, ratio in measure(temporary, rounds=300).items():
-            print(f"{form}: the general form takes {ratio:.2f} times as long")
+    for title, timer in (("elapsed time", time.perf_counter), ("client CPU", time.process_time)):
+        with MeshStorage.open("memory:") as temporary:
+            for form, ratio in measure(temporary, 200, timer).items():
+                print(f"{form}: the general form takes {ratio:.2f} times the {title}")

@@ -2,6 +2,9 @@
 
 Most calls return the same columns as the statement that they replace on a single server. Outside a transaction block,
 Citus delegates a call to the worker of the name `anchor`. Inside one, the coordinator routes the rows itself.
+
+The functions repeat the rules of `messaging/sql/`, whose templates Citus can route only for one receiver at a time.
+That costs a cluster 4 times the CPU per command (benchmarks/distributed.py with MESH_STORAGE_AUTO_BATCH=false).
 """
 
 from __future__ import annotations

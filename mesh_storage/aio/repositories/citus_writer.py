@@ -73,9 +73,10 @@ class AsyncCitusWriter(AsyncWriter):
 
     async def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
         self._transaction.require_transaction()
-        if held := await self._transaction.fetch_all(ack.ACK_ONE, settle.lease(delivery)):
-            await self.record_results([delivery], result)
-        return held
+        if not await self._transaction.execute(ack.ACK_ONE, settle.lease(delivery)):
+            return []
+        await self.record_results([delivery], result)
+        return [(delivery.receiver, delivery.message.id)]
 
     async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
         await self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])

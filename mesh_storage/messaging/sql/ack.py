@@ -9,7 +9,7 @@ from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 
-def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = None) -> str:
+def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = None, returns: bool = True) -> str:
     """Return the SQL that deletes leased deliveries, and returns their receivers and message ids.
 
     Args:
@@ -17,12 +17,13 @@ def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = No
         lanes: The query that locks their ordering groups. The rows then also have the key and the sequence number, for
             `settle.ADVANCE`. Without it, a delivery that has an ordering key is skipped.
         result: An expression for the result to record, unless it is NULL. A Citus coordinator cannot route this form.
+        returns: Whether to return rows, which adds a tenth to the time for a single delivery.
     """
     ctes = [] if lanes is None else [f"lanes AS MATERIALIZED ({lanes})"]
     # The cast keeps a prepared statement valid when `distribute` changes the column's type.
     columns = "CAST(d.receiver AS text), d.message_id" + (", d.key, d.seq" if lanes else "")
     may_remove = LANES_ARE_LOCKED if lanes else "d.key IS NULL"
-    sql = f"DELETE FROM mesh_deliveries AS d {held} AND {may_remove} RETURNING {columns}"
+    sql = f"DELETE FROM mesh_deliveries AS d {held} AND {may_remove}" + f" RETURNING {columns}" * returns
     if result is not None:
         record = insert_outcomes(CLOCK_TIMESTAMP).render_select(
             "removed WHERE result IS NOT NULL", "receiver", "message_id", "token", "result", state="'done'"
@@ -71,13 +72,15 @@ ACK_WITH_RESULTS = statement(
 )
 """Like `ACK`, and records each `content` that is not NULL as its delivery's result."""
 
-# FORM_ACK
+# These special forms skip deliveries with an ordering key. In benchmarks/queue_forms.py, the next more general form
+# takes 1.4 times as long as `ACK_UNKEYED`, 1.5 times as `ACK_ONE`, and 1.8 times as `ACK_ONE_WITH_RESULT`.
 ACK_UNKEYED = {several: statement(_acknowledge(_match_many(several=several))) for several in (False, True)}
 _ONE = f"WHERE {match_one()}"
-ACK_ONE = statement(_acknowledge(_ONE))
+ACK_ONE = statement(_acknowledge(_ONE, returns=False))
 ACK_ONE_WITH_RESULT = statement(_acknowledge(_ONE, result="CAST(:result AS bytea)"))
 
 
+# Two separate statements take 1.3 times as long.
 def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
     following = match_one("next_", receiver=":next_receiver" if several else ":receiver")
     counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]

@@ -142,6 +142,7 @@ def _claim_of_one(also: str = "") -> Statement:
     )
 
 
+# For one receiver, `CLAIM_OF_SEVERAL` takes 4 times as long (benchmarks/queue_forms.py).
 CLAIM = _claim_of_one()
 AHEAD = 1000
 """The number of extra due deliveries, beyond `limit`, that a claim for several receivers scans. If that scan finds too
@@ -214,6 +215,7 @@ CLAIM_DELIVERABLE = {
 """Variants of `CLAIM` that skip expired and orphaned deliveries. Use the key False in a distributed database."""
 
 
+# For 16 callers, separate statements take 3 times as long.
 def claim_each(*, on_shard: bool) -> Statement:
     """Return the statement that leases the first `count` due deliveries of each of several distinct receivers.
 

@@ -70,7 +70,7 @@ def _build_send(ctes: str, source: str, answer: str, *, lanes: str | None = None
     return statement(f"WITH {ctes}, queued AS ({insert.render_select(source, **values)}) {answer}", numbers="bigint[]")
 
 
-# FORM_SEND_ONE
+# For one message, `send_each` takes 1.3 times as long as this form (benchmarks/queue_forms.py).
 def _send_one(stored: str, *, keyed: bool) -> Statement:
     ctes = f"stored AS ({stored})"
     source = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
@@ -109,6 +109,7 @@ QUEUE = {keyed: _send_one(_MARK_QUEUED, keyed=keyed) for keyed in (False, True)}
 
 _STORE_MANY = f"stored AS ({insert_messages(queued=True).render_select(GIVEN_MESSAGES, *CHECKS)})"
 _COUNT = "SELECT count(*) FROM stored"
+# `send_each` returns a row per message, which costs the client 1.5 times the CPU for 1,000 messages.
 SEND_MANY = _build_send(
     _STORE_MANY,
     "stored JOIN unnest(:id, :position) AS input (id, position) ON input.id = stored.id ORDER BY position",

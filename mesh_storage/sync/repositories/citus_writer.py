@@ -75,9 +75,10 @@ class CitusWriter(Writer):
 
     def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
         self._transaction.require_transaction()
-        if held := self._transaction.fetch_all(ack.ACK_ONE, settle.lease(delivery)):
-            self.record_results([delivery], result)
-        return held
+        if not self._transaction.execute(ack.ACK_ONE, settle.lease(delivery)):
+            return []
+        self.record_results([delivery], result)
+        return [(delivery.receiver, delivery.message.id)]
 
     def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
         self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])

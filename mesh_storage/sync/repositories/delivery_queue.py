@@ -484,7 +484,8 @@ class DeliveryQueue(KeyedRepository[Message]):
         """
         held: list[Row] = []
         if len(group) == 1 and group[0].key is None:
-            held = self._transaction.fetch_all(ack_sql.ACK_ONE, settle_sql.lease(group[0]))
+            if self._transaction.execute(ack_sql.ACK_ONE, settle_sql.lease(group[0])):
+                return [(group[0].receiver, group[0].message.id)]
         elif all(delivery.key is None and delivery.message.to_node for delivery in group):
             held = self._on_leases(ack_sql.ACK_UNKEYED, group)
         if len(held) < len(group):
