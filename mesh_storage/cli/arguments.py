@@ -82,7 +82,7 @@ def parser(*, directories: object = None, files: object = None) -> argparse.Argu
     )
     distribute = add(
         "distribute",
-        "shard the message, delivery and node state tables across Citus workers, while services keep running",
+        "shard the message, delivery, result and node state tables across Citus workers, while services keep running",
     )
     distribute.add_argument(
         "--dry-run",

@@ -17,9 +17,18 @@ from mesh_storage.sharding.shard_map import Shard, ShardMap
 TESTED_MAJOR_VERSION = "13"
 CITUS_VERSION = "SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'"
 IDENTITY = Statement("SELECT mesh_session_identity()")
+_TABLES = "CAST('{mesh_messages, mesh_deliveries, mesh_delivery_lanes, mesh_outcomes, mesh_node_state}' AS regclass[])"
+# Shards have no defaults that use a sequence, so a direct write would store NULL in such a column of the application.
+_SERIAL_COLUMN = f"""
+    SELECT min(concat(CAST(attrelid AS regclass), '.', attname))
+    FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_attrdef ON adrelid = attrelid AND adnum = attnum
+    WHERE attrelid = ANY({_TABLES}) AND NOT attisdropped
+    AND (attrelid, attname) <> (CAST('mesh_deliveries' AS regclass), 'seq')
+    AND (attidentity <> '' OR strpos(pg_get_expr(adbin, adrelid), 'nextval(') > 0)
+"""
 CLUSTER = Statement(
     f"""
-    SELECT mesh_session_identity(), ({CITUS_VERSION}),
+    SELECT mesh_session_identity(), ({CITUS_VERSION}), ({_SERIAL_COLUMN}),
         has_function_privilege(CAST(to_regproc('mesh_guard_shards') AS oid), 'EXECUTE')
     """
 )
@@ -32,14 +41,12 @@ WORKERS = Statement(
 )
 # A replicated shard is left out, because a direct write would reach only one copy.
 SHARD_TABLES = Statement(
-    """
+    f"""
     SELECT colocationid, CAST(shardminvalue AS integer), CAST(shardmaxvalue AS integer), shardid, CAST(relname AS text),
         format('%s.%s_%s', CAST(relnamespace AS regnamespace), relname, shardid)
     FROM pg_catalog.pg_dist_partition JOIN pg_catalog.pg_dist_shard USING (logicalrelid)
     JOIN pg_catalog.pg_class ON oid = logicalrelid
-    WHERE partmethod = 'h' AND repmodel = 's' AND oid = ANY(CAST(
-        '{mesh_messages, mesh_deliveries, mesh_delivery_lanes, mesh_outcomes, mesh_node_state}' AS regclass[]
-    )) ORDER BY shardid
+    WHERE partmethod = 'h' AND repmodel = 's' AND oid = ANY({_TABLES}) ORDER BY shardid
     """
 )
 GUARD = Statement(
@@ -84,8 +91,10 @@ class DirectLayout:
     """The workers and the shards' tables at one time, from the rows of `CLUSTER`, `WORKERS` and `SHARD_TABLES`."""
 
     def __init__(self, shard_map: ShardMap, cluster: Row, workers: list[Row], shard_tables: list[Row]) -> None:
-        identity, version, has_guard = cluster
+        identity, version, serial_column, has_guard = cluster
         check_citus_version(version)
+        if serial_column is not None:
+            raise ConfigurationError(f"{serial_column} uses a sequence, which its shards lack; change its default")
         if not has_guard:
             raise ConfigurationError("mesh_guard_shards cannot be called; run mesh-storage repair, or grant EXECUTE")
         self.shard_map = shard_map

@@ -213,18 +213,26 @@ class Statistics:
             connection = self._ensure_connection()
             restricted = self._find_restricted(connection)
             try:
-                rows = connection.execute(build_query(self._unsupported + restricted)).fetchall()
+                rows = self._fetch(connection, restricted)
             except psycopg.errors.FeatureNotSupported:
                 # The database does not support the table gauges, so omit them from now on. Otherwise, the server would
                 # log an error at every metrics collection.
                 self._unsupported = _TABLE_GAUGE_PREFIXES
-                rows = connection.execute(build_query(self._unsupported + restricted)).fetchall()
+                rows = self._fetch(connection, restricted)
             for number, label, value in rows:
                 values[GAUGES[number]].append((label, value))
         except (MeshStorageError, psycopg.Error) as error:
             logger.debug("could not read the server statistics", exc_info=error)
             self._disconnect()
         return values
+
+    def _fetch(self, connection: DeadlineConnection, restricted: tuple[str, ...]) -> list[Any]:
+        without = self._unsupported + restricted
+        if not self._unsupported:
+            return connection.execute(build_query(without)).fetchall()
+        # In a query that also reads one of its tables, Citus expands the system views, which only a superuser may do.
+        names = {gauge.name for gauge in GAUGES if not gauge.name.startswith(without)}
+        return [row for name in names for row in connection.execute(build_query((*without, *names - {name})))]
 
     def _find_restricted(self, connection: DeadlineConnection) -> tuple[str, ...]:
         """Return the names of the gauges whose rows may be hidden from the role, and warn about them once."""

@@ -168,6 +168,20 @@ def test_missing_guard_is_reported_once(cluster, open_direct, caplog):
     assert "mesh_guard_shards" in warning.getMessage()
 
 
+def test_application_column_gets_its_default_from_a_sequence(cluster, caplog):
+    sql(cluster.url(), "CREATE SEQUENCE audit")
+    sql(cluster.url(), "ALTER TABLE mesh_messages ADD audit bigint")
+    sql(cluster.url(), "ALTER TABLE mesh_messages ALTER audit SET DEFAULT nextval('audit')")
+    try:
+        with opened(cluster.url(), citus_direct=True) as storage:
+            sent = storage.messages.send(message(unique()))
+        assert sql(cluster.url(), "SELECT audit > 0 FROM mesh_messages WHERE id = %s", sent.id) == [(True,)]
+    finally:
+        sql(cluster.url(), "ALTER TABLE mesh_messages DROP audit")
+    (warning,) = list_warnings(caplog)
+    assert "mesh_messages.audit" in warning.getMessage()
+
+
 def test_untested_major_version_is_refused(open_direct, monkeypatch):
     monkeypatch.setattr("mesh_storage.sharding.direct_layout.TESTED_MAJOR_VERSION", "12")
     with pytest.raises(ConfigurationError, match=r"citus_direct.*untested version 13"), open_direct():

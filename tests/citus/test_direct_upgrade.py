@@ -47,6 +47,11 @@ def answer(storage, name):
     return sent.id
 
 
+def assert_orphaned_result_is_removed(storage, url):
+    sql(url, "INSERT INTO mesh_outcomes VALUES ('orphan', 'a', 'done', 1, '2000-01-01')")
+    assert eventually(lambda: storage.maintain() is not None and not sql(url, f"{RESULTS} WHERE message_id = 'orphan'"))
+
+
 def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_cluster, tmp_path):
     release = taken(COMMIT, tmp_path)
     sent = []
@@ -79,6 +84,7 @@ def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_clust
                     (delivery,) = storage.messages.claim("shared", limit=9)
                     assert delivery.message.id == message_id
                     storage.messages.ack(delivery, result=b"ok")
+                assert_orphaned_result_is_removed(storage, owner_url)
 
         before = sql(owner_url, RESULTS)
         with opened(service_url, citus_direct=True) as storage:
@@ -88,6 +94,7 @@ def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_clust
             storage.messages.send_many(message("new") for _ in range(100))
             deliveries = storage.messages.claim("new", limit=100)
             wait_until_direct(old, lambda: storage.messages.ack(deliveries.pop(), result=b"ok"))
+            assert_orphaned_result_is_removed(storage, owner_url)
         moved = set(sql(owner_url, RESULTS))
         assert moved >= set(before)
         assert {row[0] for row in moved} >= set(sent)

@@ -184,3 +184,15 @@ def test_storage_opened_before_distribution_keeps_working(new_cluster):
                     assert not uow.messages.ack(delivery.receipt, result=b"ok")
             storage.run(work)
             storage.run(work)
+
+
+@pytest.mark.parametrize("method", ["delete", "purge"])
+def test_result_is_deleted_with_its_message(cluster, storage, method):
+    old, kept = (message(unique()) for _ in range(2))
+    old.timestamp = 1
+    for sent in (old, kept):
+        storage.messages.send(sent)
+        storage.messages.ack(storage.messages.claim(sent.to_node), result=b"ok")
+    getattr(storage.messages, method)(old.id if method == "delete" else 2)
+    query = "SELECT message_id FROM mesh_outcomes WHERE message_id IN (%s, %s)"
+    assert sql(cluster.url(), query, old.id, kept.id) == [(kept.id,)]

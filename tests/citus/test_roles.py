@@ -1,8 +1,10 @@
 """Separate roles on a distributed database, where Citus opens one worker connection per role."""
 
 import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
-from mesh_storage import Mesh, MeshStorage, Node, schema
+from mesh_storage import Mesh, MeshStorage, Node, Telemetry, schema
 from tests.citus.cluster import message, sql, unique
 from tests.nodes.test_shared_names import GIVE_UP_NAME
 
@@ -45,3 +47,9 @@ def test_reader_and_maintainer_get_their_privileges_on_the_workers(cluster, stor
     assert sql(cluster.url(username=reader), "SELECT count(*) FROM mesh_messages") == [(len(cluster.workers),)]
     with MeshStorage.open(cluster.url(username=maintainer)) as maintaining:
         assert maintaining.maintain(messages_older_than=60).messages == len(cluster.workers)
+
+
+def test_service_role_gets_the_server_gauges(cluster):
+    reader = InMemoryMetricReader()
+    with MeshStorage.open(cluster.url(username=cluster.service), telemetry=Telemetry(MeterProvider([reader]))):
+        assert "mesh_storage.transaction.oldest_age" in reader.get_metrics_data().to_json()

@@ -56,7 +56,9 @@ def test_uncommitted_send_delays_delivery_cleanup_only_for_same_key(
     assert outcomes(raw) == ([("m-10", "expired"), ("m-11", "expired")] if "expired" in kind else [])
 
 
-@pytest.mark.parametrize("locked", ["mesh_outcomes", "mesh_deliveries WHERE receiver = 'b' AND message_id = 'm-2'"])
+@pytest.mark.parametrize(
+    "locked", ["mesh_outcomes WHERE receiver = 'b'", "mesh_deliveries WHERE receiver = 'b' AND message_id = 'm-2'"]
+)
 def test_claim_does_not_wait_for_locked_result_or_successor_rows(storage: MeshStorage, raw: Raw, locked: str) -> None:
     send(storage, 1, 2, key="k")
     send(storage, 3)

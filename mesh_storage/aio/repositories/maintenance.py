@@ -33,7 +33,7 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         if abandoned and not await self._may_hide_messages():
             await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED, step))
-        await self._forget_outcomes(distributed=distributed)
+        await self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:
             messages = await self.remove_messages(
@@ -75,11 +75,10 @@ class AsyncMaintenance(AsyncDeliveryQueue):
             after = FIRST
             from_the_beginning = True
 
-    async def _forget_outcomes(self, *, distributed: bool) -> None:
+    async def _forget_outcomes(self) -> None:
         """Delete a batch of outcome rows whose messages no longer exist."""
-        size = await self._transaction.fetch_one(outcomes.SHARD_SIZE) if distributed else None
         sample = await self._choose_variant(outcomes.SOME)
-        if ids := [row[0] for row in await self._transaction.fetch_all(sample, {"shard_size": size[0] if size else 0})]:
+        if ids := [row[0] for row in await self._transaction.fetch_all(sample)]:
             ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
             if (gone := sorted({*ids} - {*stored})) and not await self._may_hide_messages():
                 await self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})

@@ -141,9 +141,10 @@ OPEN = statement(
     FROM mesh_deliveries AS d WHERE {_AFTER_RECEIVER}
     """,
 )
+# The cast keeps a prepared statement valid when `distribute` changes the column's type.
 SETTLED = statement(
     f"""
-    SELECT receiver, state, result, NULL, settled_at FROM mesh_outcomes
+    SELECT CAST(receiver AS text), state, result, NULL, settled_at FROM mesh_outcomes
     WHERE {_IS_CURRENT} AND {_AFTER_RECEIVER}
     """,
 )
@@ -181,15 +182,17 @@ EXPIRED_OF = {
     True: statement(_EXPIRED.format(f"AND {not_by_index('receiver = ANY (SELECT unnest(:receiver))')}")),
 }
 """Selects the expired deliveries of one receiver (False) or of several receivers (True)."""
-_SAMPLE = "SELECT DISTINCT message_id FROM mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * {})::real)"
+_SAMPLE = "mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ {} / greatest({}, 1))::real)"
+_SHARD_SIZE = "(SELECT pg_relation_size(tableoid) FROM mesh_outcomes LIMIT 1)"  # The coordinator's table is empty.
 SOME = StatementVariants(
-    single_server=statement(_SAMPLE.format("2.0 ^ 20 / greatest(pg_relation_size('mesh_outcomes'), 1)")),
-    distributed=statement(_SAMPLE.format("2.0 ^ 16 / greatest(CAST(:shard_size AS bigint), 1)")),
+    single_server=statement(
+        "SELECT DISTINCT message_id FROM " + _SAMPLE.format(20, "pg_relation_size('mesh_outcomes')")
+    ),
+    # The limit matters if other shards are much larger than the measured one.
+    distributed=statement(f"SELECT message_id FROM {_SAMPLE.format(16, _SHARD_SIZE)} ORDER BY random() LIMIT 10000"),
 )
 """Selects message ids from a random sample of the outcomes: about 1 MiB, or 64 KiB of each shard. Scanning the whole
 table on every run would be slow."""
-SHARD_SIZE = statement("SELECT pg_relation_size(tableoid) FROM mesh_outcomes LIMIT 1")
-"""Selects the size of any one shard, because the coordinator's own table is empty."""
 FORGET = statement(
     "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before="timestamptz"
 )

@@ -34,6 +34,10 @@ logger = logging.getLogger("mesh_storage")
 _PATIENCE_S = 0.5
 """How long calls wait for a probe before they use the coordinator."""
 _RETRY_S = 2.0
+_CAUSED_BY_A_CALL = ("22", "23", "42501", LOCK_NOT_AVAILABLE)
+"""The SQLSTATEs of invalid values, constraints, policies and locked rows."""
+_MIN_REFRESH_INTERVAL_S = 0.25
+"""Keeps a worker that rejects every batch from multiplying the coordinator's load."""
 _PROBING = TransactionOptions(read_only=True, timeout=5.0)
 _PARAMETERS = {
     # The guard needs a snapshot from after its lock.
@@ -84,7 +88,7 @@ class WorkerLink:
     def note_failure(self, error: Exception) -> None:
         """Read the layout and probe the worker again, unless the error says nothing about them."""
         logger.debug("a direct call to a worker failed", exc_info=error)
-        if isinstance(error, MeshStorageError) and error.sqlstate != LOCK_NOT_AVAILABLE:
+        if isinstance(error, MeshStorageError) and not (error.sqlstate or "").startswith(_CAUSED_BY_A_CALL):
             self.is_verified = False
             self._expire_layout()
 
@@ -163,7 +167,7 @@ class WorkerPools:
     def _start_empty(self) -> None:
         self._links = {}
         self._by_worker: dict[int, WorkerLink] = {}
-        self._expires_at = -math.inf
+        self._expires_at = self._refreshed_at = -math.inf
         self._turn = FairSemaphore(1)
 
     @contextmanager
@@ -186,6 +190,7 @@ class WorkerPools:
                 links[worker, address] = link
         for removed in self._links.keys() - links.keys():
             start(self, self._links[removed].close)
+        self._refreshed_at = now()
         self._links = links
         self._by_worker = {worker: link for (worker, _), link in links.items()}
         self._expires_at = self._coordinator.shard_map_expires_at
@@ -217,4 +222,5 @@ class WorkerPools:
         return WorkerLink(pool, layout, self._expire_layout)
 
     def _expire_layout(self) -> None:
-        self._expires_at = self._coordinator.shard_map_expires_at = -math.inf
+        earliest = min(self._expires_at, self._refreshed_at + _MIN_REFRESH_INTERVAL_S)
+        self._expires_at = self._coordinator.shard_map_expires_at = earliest

@@ -35,7 +35,7 @@ class Maintenance(DeliveryQueue):
         if abandoned and not self._may_hide_messages():
             self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
         expired += self._discard_expired(self._transaction.fetch_all(outcomes.EXPIRED, step))
-        self._forget_outcomes(distributed=distributed)
+        self._forget_outcomes()
         messages = 0
         if messages_older_than is not None:
             messages = self.remove_messages(retention_sql.MESSAGES, retention_sql.STEP, older_than=messages_older_than)
@@ -75,11 +75,10 @@ class Maintenance(DeliveryQueue):
             after = FIRST
             from_the_beginning = True
 
-    def _forget_outcomes(self, *, distributed: bool) -> None:
+    def _forget_outcomes(self) -> None:
         """Delete a batch of outcome rows whose messages no longer exist."""
-        size = self._transaction.fetch_one(outcomes.SHARD_SIZE) if distributed else None
         sample = self._choose_variant(outcomes.SOME)
-        if ids := [row[0] for row in self._transaction.fetch_all(sample, {"shard_size": size[0] if size else 0})]:
+        if ids := [row[0] for row in self._transaction.fetch_all(sample)]:
             ((now, stored),) = self._transaction.fetch_all(outcomes.STORED, {"id": ids})
             if (gone := sorted({*ids} - {*stored})) and not self._may_hide_messages():
                 self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})
