@@ -53,6 +53,8 @@ def batched(storage: MeshStorage, calls: Iterable[Call]) -> Generator[list[Futur
         with ExitStack() as connections:
             for _ in range(unwrapped(storage)._pool.size):
                 connections.enter_context(storage.begin())
+            if (workers := unwrapped(storage)._executor.shared.workers) is not None:
+                workers._expires_at = 0  # With `citus_direct`, a batch needs the pool only to read the layout again.
             futures = outer.enter_context(started(storage, calls))
         yield futures
 
