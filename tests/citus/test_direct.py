@@ -71,7 +71,7 @@ def list_warnings(caplog):
 def test_fleet_calls_send_nothing_to_the_coordinator(cluster, open_direct, monkeypatch, options):
     for api in ("aio", "sync"):
         monkeypatch.setattr(f"mesh_storage.{api}.postgres.shards._MAX_AGE_S", math.inf)
-        monkeypatch.setattr(f"mesh_storage.{api}.postgres.worker_pools._PATIENCE_S", 30)
+        monkeypatch.setattr(f"mesh_storage.{api}.direct.worker_pools._PATIENCE_S", 30)
     with open_direct() as storage:
         view = storage.with_options(**options)
         serve(view, unique())

@@ -14,12 +14,12 @@ from functools import partial
 
 from mesh_storage.aio.direct.call import AsyncCall, Outcome, copy_error
 from mesh_storage.aio.direct.shard_batch import AsyncShardBatch
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerLink
 from mesh_storage.aio.direct.worker_slots import NO_FREE_SLOT, AsyncWorkerRoute
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerLink
 from mesh_storage.batching.operation import BatchStatement, Operation
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row

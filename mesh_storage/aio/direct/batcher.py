@@ -13,10 +13,10 @@ from mesh_storage.aio.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
 from mesh_storage.aio.direct.call import AsyncCall, SharedFailure, copy_error
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
 from mesh_storage.aio.direct.key_order import AsyncKeyOrder
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.direct.worker_slots import AsyncWorkerRoute, AsyncWorkerSlots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.batching.methods import BatchedMethods
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.postgres.statement import Row

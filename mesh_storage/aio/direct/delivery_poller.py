@@ -20,8 +20,8 @@ from operator import attrgetter
 from mesh_storage.aio.concurrency import AsyncAlarms, AsyncSignal, start_detached
 from mesh_storage.aio.direct.due_query import AsyncDueQuery
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.messaging.due_hint import CallerScope, ChecksumIndex
 from mesh_storage.messaging.poll_budget import PollBudget
 from mesh_storage.sharding.shard_map import Placement

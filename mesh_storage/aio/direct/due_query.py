@@ -10,10 +10,10 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any
 
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.errors import MeshStorageError, StorageTimeoutError
 from mesh_storage.messaging.due_cursor import MAX_NAMES, POLL, DueCursor
 from mesh_storage.messaging.due_hint import HINT, SCOPE, ChecksumIndex

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.batching.operation import BatchStatement, Operation
 from mesh_storage.postgres.statement import Row, Step
 from mesh_storage.sharding.direct_layout import DirectLayout

@@ -5,11 +5,11 @@ from __future__ import annotations
 from mesh_storage.aio.direct.batcher import AsyncBatcher
 from mesh_storage.aio.direct.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots, count_slots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.settings import Settings
 
 

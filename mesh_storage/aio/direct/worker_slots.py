@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.aio.postgres.worker_pools import AsyncWorkerPools
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
 from mesh_storage.util.fork_safety import renew_after_fork
 

@@ -22,12 +22,12 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 from mesh_storage.sync.direct.call import Call, Outcome, copy_error
 from mesh_storage.sync.direct.shard_batch import ShardBatch
+from mesh_storage.sync.direct.worker_pools import WorkerLink
 from mesh_storage.sync.direct.worker_slots import NO_FREE_SLOT, WorkerRoute
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.postgres.worker_pools import WorkerLink
 
 _LOCK_TIMEOUT_MS = 100
 """How long a batch waits for each lock. The limit is long enough for another process's batch to commit. The limit is

@@ -21,10 +21,10 @@ from mesh_storage.sync.direct.batch_sender import PROBE_LOCK_TIMEOUT_MS
 from mesh_storage.sync.direct.call import Call, SharedFailure, copy_error
 from mesh_storage.sync.direct.in_flight import InFlight
 from mesh_storage.sync.direct.key_order import KeyOrder
+from mesh_storage.sync.direct.worker_pools import WorkerPools
 from mesh_storage.sync.direct.worker_slots import WorkerRoute, WorkerSlots
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
-from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.util.clock import now
 from mesh_storage.util.durations import YEAR_S
 from mesh_storage.util.fork_safety import renew_after_fork

@@ -25,8 +25,8 @@ from mesh_storage.sharding.shard_map import Placement
 from mesh_storage.sync.concurrency import Alarms, Signal, start_detached
 from mesh_storage.sync.direct.due_query import DueQuery
 from mesh_storage.sync.direct.in_flight import InFlight
+from mesh_storage.sync.direct.worker_pools import WorkerPools
 from mesh_storage.sync.postgres.pool import Pool
-from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.util import clock, gc_pacing
 from mesh_storage.util.fork_safety import renew_after_fork
 

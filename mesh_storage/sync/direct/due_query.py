@@ -21,10 +21,10 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.direct_layout import MissingShardError
 from mesh_storage.sharding.shard_map import ShardMap
+from mesh_storage.sync.direct.worker_pools import WorkerPools
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.shards import load_shard_map
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.util import clock
 

@@ -10,8 +10,8 @@ from mesh_storage.batching.operation import BatchStatement, Operation
 from mesh_storage.postgres.statement import Row, Step
 from mesh_storage.sharding.direct_layout import DirectLayout
 from mesh_storage.sharding.shard_map import Shard
+from mesh_storage.sync.direct.worker_pools import WorkerPools
 from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.sync.postgres.worker_pools import WorkerPools
 
 
 class _OvertakenError(Exception):

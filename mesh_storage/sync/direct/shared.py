@@ -8,11 +8,11 @@ from mesh_storage.settings import Settings
 from mesh_storage.sync.direct.batcher import Batcher
 from mesh_storage.sync.direct.delivery_poller import DeliveryPoller
 from mesh_storage.sync.direct.in_flight import InFlight
+from mesh_storage.sync.direct.worker_pools import WorkerPools
 from mesh_storage.sync.direct.worker_slots import WorkerSlots, count_slots
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import Replicas
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
-from mesh_storage.sync.postgres.worker_pools import WorkerPools
 
 
 class SharedState:

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
+from mesh_storage.sync.direct.worker_pools import WorkerPools
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.semaphore import FairSemaphore
-from mesh_storage.sync.postgres.worker_pools import WorkerPools
 from mesh_storage.util.fork_safety import renew_after_fork
 
 NO_FREE_SLOT = "the call was not sent, because its Citus worker is busy or not responding; check health() and pool_size"

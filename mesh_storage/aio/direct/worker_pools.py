@@ -91,6 +91,7 @@ class AsyncWorkerLink:
             self._expire_layout()
 
     async def close(self) -> None:
+        """Close the pool, and wait for a running probe."""
         await self.pool.close()
         await join_owned(self)
 
@@ -158,6 +159,7 @@ class AsyncWorkerPools:
             return [*drawn[:count]]
 
     async def close(self) -> None:
+        """Close all links."""
         for link in self._links.values():
             await link.close()
         await join_owned(self)
