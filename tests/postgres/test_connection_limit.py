@@ -44,6 +44,13 @@ def hold_all(stack, storage):
     return {backend(stack.enter_context(storage.begin())) for _ in range(LIMIT)}
 
 
+def is_refused(storage):
+    """Ask for one more connection. On a busy machine, the timeout can expire before the server has refused it."""
+    with pytest.raises(StorageTimeoutError) as raised, storage.begin(timeout=0.2):
+        pass
+    return raised.value.sqlstate == "53300"
+
+
 def test_units_of_work_share_the_connections_that_the_server_allows(opens, url):
     together = threading.Barrier(LIMIT)
 
@@ -92,8 +99,7 @@ def test_upgrade_gets_the_idle_connections_of_a_pool_that_hit_the_limit(opens, u
     with opens(url) as storage:
         with ExitStack() as stack:
             hold_all(stack, storage)
-            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2):
-                pass
+            assert eventually(lambda: is_refused(storage))
         schema.upgrade(url)
         assert eventually(lambda: connections(admin, url) == 1)
         assert storage.nodes.count() == 0
@@ -103,8 +109,7 @@ def test_idle_pool_keeps_one_connection_from_a_busier_client(opens, url, admin):
     with opens(url) as storage, ExitStack() as other:
         with ExitStack() as stack:
             hold_all(stack, storage)
-            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2):
-                pass
+            assert eventually(lambda: is_refused(storage))
         assert eventually(lambda: connections(admin, url) == 1)
         for _ in range(LIMIT - 1):
             other.enter_context(psycopg.connect(url))
