@@ -1,4 +1,4 @@
-"""What a client must know to run statements on the shards themselves: the workers' addresses and the shards' tables.
+"""The workers' addresses and the shards' tables, which a client needs to run statements on the shards.
 
 A layout may be outdated at any time. Every write therefore begins with the guard in alembic/sql/0036.sql.
 """
@@ -100,7 +100,7 @@ class DirectLayout:
         self.shard_map = shard_map
         self.addresses: dict[int, WorkerAddress] = {row[0]: WorkerAddress(*row[1:]) for row in workers}
         self.identity: str = identity
-        """What `mesh_session_identity` must return on a worker."""
+        """The text that `mesh_session_identity` must return on a worker."""
         self._groups: dict[int, _ShardGroup] = {}
         by_range: dict[Row, _ShardGroup] = {}
         for colocation, lowest, highest, shard_id, table, shard_table in shard_tables:

@@ -1,4 +1,4 @@
-"""`make test-citus` runs both modes, and says what is missing if it has no cluster."""
+"""`make test-citus` runs both modes, and names the remedy if it has no cluster."""
 
 import pytest
 
