@@ -64,7 +64,7 @@ def find(connection: Driver, location: Location, named: Collection[str]) -> AppT
     return AppTables(names, {table: oids[name] for table, name in names.items()}, needed)
 
 
-def describe(connection: Driver, service: AppTables, script: str) -> ServicePart:
+def describe(connection: Driver, service: AppTables, script: bytes) -> ServicePart:
     """Build the manifest section for the application tables. `script` is the schema SQL written by pg_dump."""
     return ServicePart(
         tables=dict(service.names),

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
 import psycopg
 
+from mesh_storage.backup.dump_script import CREATE_POLICY, SET_ROW_SECURITY, Entry
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, column, execute
 
 logger = logging.getLogger("mesh_storage")
 
-_NAME = r'(?:"[^"]*"|[^\s";])+'
-_CREATE_POLICY = re.compile(rf"^CREATE POLICY {_NAME} ON ({_NAME})( AS RESTRICTIVE)?", re.MULTILINE)
-_ALTER_TABLE = re.compile(rf"^ALTER TABLE (?:ONLY )?({_NAME}) (ENABLE|FORCE) ROW LEVEL SECURITY;$", re.MULTILINE)
 _UNPROTECTED = """
     SELECT name FROM unnest(%s::text[]) AS name JOIN pg_class ON oid = to_regclass(name)
     WHERE NOT relrowsecurity ORDER BY name
@@ -25,17 +22,14 @@ _UNPROTECTED = """
 
 @dataclass(frozen=True, slots=True)
 class _Policy:
-    label: str
-    """The names of the table and the policy, as the archive lists them."""
+    entry: Entry
+    """The definition, whose name consists of the names of the table and the policy."""
     table: str
     is_restrictive: bool
-    statement: bytes
-    """The SQL, in the encoding of the archive."""
 
     def reads(self, table: str) -> bool:
-        """Return whether the policy names another table. pg_dump qualifies every name with its schema."""
-        pattern = rb'(?<![\w."])' + re.escape(table.encode()) + rb'(?![\w"])'
-        return table != self.table and re.search(pattern, self.statement) is not None
+        """Return whether the policy names another table."""
+        return table != self.table and self.entry.mentions(table)
 
 
 class RowSecurity:
@@ -46,22 +40,22 @@ class RowSecurity:
 
     def __init__(self) -> None:
         self._policies: list[_Policy] = []
-        self._settings: list[tuple[str, str]] = []
+        self._settings: list[list[str]] = []
         """Pairs of a qualified table name and either ENABLE or FORCE."""
 
     @property
     def is_used(self) -> bool:
         return bool(self._policies or self._settings)
 
-    def add_settings(self, entry: bytes) -> None:
-        """Record whether an archive entry enables or forces row-level security."""
-        self._settings += _ALTER_TABLE.findall(entry.decode(errors="replace"))
-
-    def add_policy(self, label: str, entry: bytes) -> None:
-        match = _CREATE_POLICY.search(entry.decode(errors="replace"))
-        if match is None:
-            raise InvalidInputError(f"the format of the policy {label} in the backup is unknown", field="path")
-        self._policies.append(_Policy(label, table=match[1], is_restrictive=bool(match[2]), statement=entry))
+    def record(self, entry: Entry) -> None:
+        """Record an archive entry if it creates a policy, or enables or forces row-level security."""
+        if entry.kind in ("TABLE", "ROW SECURITY"):  # pg_dump writes FORCE as part of the table's definition.
+            self._settings += entry.find(SET_ROW_SECURITY)
+        elif entry.kind == "POLICY":
+            if not (found := entry.find(CREATE_POLICY)):
+                raise InvalidInputError(f"the format of the policy {entry.name} in the backup is unknown", field="path")
+            table, restrictive = found[0]
+            self._policies.append(_Policy(entry, table, is_restrictive=bool(restrictive)))
 
     def apply(self, connection: Driver, new_tables: Collection[str], library_tables: Collection[str]) -> None:
         """Protect the new tables, and warn about existing tables that are protected only in the backup."""
@@ -93,20 +87,20 @@ def _create_policies(connection: Driver, policies: list[_Policy], library_tables
             loses_restriction = missing.is_restrictive and policy.table == missing.table and not policy.is_restrictive
             # Hidden rows widen a policy that reads them with NOT IN or NOT EXISTS.
             if policy not in skipped and (loses_restriction or policy.reads(missing.table)):
-                skipped[policy] = f"it could expose rows without the policy {missing.label}"
+                skipped[policy] = f"it could expose rows without the policy {missing.entry.name}"
                 pending.append(policy)
     for policy in policies:
         if policy in skipped:
             _warn_skipped(policy, skipped[policy])
         else:
-            connection.execute(policy.statement)
+            connection.execute(policy.entry.sql)
 
 
 def _try_policy(connection: Driver, policy: _Policy) -> str | None:
     """Return the reason why the policy cannot be created, such as a missing role or function, or None if it can."""
     try:
         with connection.transaction(force_rollback=True):
-            connection.execute(policy.statement)
+            connection.execute(policy.entry.sql)
     except (psycopg.ProgrammingError, psycopg.DataError) as error:
         return error.diag.message_primary
     return None
@@ -115,7 +109,7 @@ def _try_policy(connection: Driver, policy: _Policy) -> str | None:
 def _warn_skipped(policy: _Policy, cause: str) -> None:
     logger.warning(
         "policy skipped: %s (%s); create it before you grant access",
-        policy.label,
+        policy.entry.name,
         cause,
-        extra={"event": "restore", "policy": policy.label},
+        extra={"event": "restore", "policy": policy.entry.name},
     )

@@ -6,12 +6,12 @@ order.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 import psycopg
 
+from mesh_storage.backup import dump_script
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Dependency, Manifest
 from mesh_storage.errors import InvalidInputError
@@ -20,8 +20,6 @@ from mesh_storage.schema.sql_helpers import Driver, execute, rows, value
 DUMP_OPTIONS = ("--schema-only", "--exclude-table=*.*", "--verbose")
 """Options that make pg_dump write all definitions except tables, each preceded by the object's catalog class and OID.
 """
-_ENTRY = re.compile(r"^--\n-- TOC entry \d+ \(class (\d+) OID (\d+)\)\n(?:-- .*\n)*--\n", re.MULTILINE)
-_END = "\n-- Completed on "
 _UNKNOWN = (
     psycopg.errors.UndefinedObject,
     psycopg.errors.UndefinedFunction,
@@ -61,13 +59,12 @@ def find(connection: Driver, ours: Collection[int], app_owned: Collection[int]) 
     )
 
 
-def definitions(connection: Driver, needed: Dependencies, script: str) -> Iterator[Dependency]:
+def definitions(connection: Driver, needed: Dependencies, script: bytes) -> Iterator[Dependency]:
     """Yield the definitions of the required objects, extracted from the pg_dump output in `script`."""
-    _, *entries = _ENTRY.split(script.rpartition(_END)[0])
-    for class_id, oid, definition in zip(entries[::3], entries[1::3], entries[2::3], strict=True):
-        if (int(class_id), int(oid)) in needed.objects:
-            ((kind, names, arguments),) = rows(connection, _ADDRESS, int(class_id), int(oid))
-            yield Dependency(kind=kind, names=names, arguments=arguments, definition=definition.strip())
+    for address, definition in dump_script.read_definitions(script):
+        if address in needed.objects:
+            ((kind, names, arguments),) = rows(connection, _ADDRESS, *address)
+            yield Dependency(kind=kind, names=names, arguments=arguments, definition=definition)
 
 
 def create(connection: Driver, manifest: Manifest) -> None:

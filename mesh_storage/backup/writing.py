@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import secrets
 import shutil
 from collections.abc import Callable, Iterable, Sequence
@@ -25,6 +24,7 @@ from mesh_storage.backup.arguments import (
 )
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.client_tools import ClientTools
+from mesh_storage.backup.dump_script import find_column_options
 from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
 from mesh_storage.backup.restoring import DUMP
 from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError
@@ -45,10 +45,6 @@ logger = logging.getLogger("mesh_storage")
 # but some servers set nonstandard options. Only a pg_dump of the same version as such a server leaves those options out
 # of the dump.
 _STANDARD_COLUMN_OPTIONS = {"n_distinct", "n_distinct_inherited"}
-_QUOTED_OR_COMMENT = re.compile(r"""--[^\n]*|"(?:[^"]|"")*"|'(?:[^']|'')*'""")
-"""Matches SQL comments, quoted identifiers and string literals, which can contain arbitrary text."""
-_NO_BRACKETS = str.maketrans("", "", "()")
-_SET = re.compile(r"^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)", re.MULTILINE)
 
 
 def backup(
@@ -173,9 +169,7 @@ def _dump(
         tools = _choose(suitable, lambda tools: script(tools, *selecting, "--schema-only"), version)
         manifest = catalog.describe(connection, location, _names(location, service), [*oids.values()], tools.version)
         if named:
-            described = app_tables.describe(
-                connection, service, script(tools, *table_prerequisites.DUMP_OPTIONS).decode()
-            )
+            described = app_tables.describe(connection, service, script(tools, *table_prerequisites.DUMP_OPTIONS))
             manifest = manifest.model_copy(update={"format": FORMAT_WITH_OWN, "own": described})
         app_tables.warn_about_omitted_tables(connection, location.namespace, oids.values())
         output = ["--format=directory", f"--file={directory / DUMP}", f"--jobs={jobs}"]
@@ -224,7 +218,7 @@ def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], by
     refused: dict[str, set[str]] = {}
     for tools in suitable:
         try:
-            marks = _unportable(dump_schema(tools).decode(errors="replace"))
+            marks = find_column_options(dump_schema(tools)) - _STANDARD_COLUMN_OPTIONS
         except MeshStorageError as error:
             failure = failure or error
         else:
@@ -239,15 +233,6 @@ def _choose(suitable: list[ClientTools], dump_schema: Callable[[ClientTools], by
         f"nonstandard column options {listed}; install "
         f"{platforms.CLIENT_TOOLS_PACKAGE.format(client_tools.major(server))} in the server's version {server}"
     )
-
-
-def _unportable(script: str) -> set[str]:
-    """Return the nonstandard column options in a schema dump, which other servers would reject."""
-    bare = _QUOTED_OR_COMMENT.sub(
-        lambda word: word[0].translate(_NO_BRACKETS) if word[0].startswith('"') else "", script
-    )
-    options = {option.partition("=")[0].strip() for match in _SET.finditer(bare) for option in match[1].split(",")}
-    return options - _STANDARD_COLUMN_OPTIONS
 
 
 def _names(location: Location, service: AppTables) -> dict[str, Name]:

@@ -1,0 +1,50 @@
+"""The parser of dump scripts reads any identifier and any row that pg_dump can write."""
+
+import io
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from mesh_storage import InvalidInputError
+from mesh_storage.backup import dump_script
+
+NAMES = st.text("ab_1 .,;()\"'é%\\", min_size=1, max_size=8) | st.sampled_from(["x ON y", "x AS RESTRICTIVE"])
+SEEDED = settings(derandomize=True, deadline=None, max_examples=50)
+
+
+def quote(name):
+    return name if name.isascii() and name.isidentifier() else '"{}"'.format(name.replace('"', '""'))
+
+
+def read(script):
+    return dump_script.read_entries(io.BytesIO(script.encode()))
+
+
+@SEEDED
+@given(st.tuples(NAMES, NAMES), st.lists(NAMES, min_size=1, max_size=3))
+def test_table_data_keeps_names_and_rows(table, columns):
+    entries = read(f"COPY {'.'.join(map(quote, table))} ({', '.join(map(quote, columns))}) FROM stdin;\n1\n\\.\n")
+    data = next(entry for entry in entries if isinstance(entry, dump_script.TableData))
+    assert (data.name, dump_script.split_identifiers(data.columns), [*data.rows]) == (table, columns, [b"1\n"])
+
+
+@SEEDED
+@given(NAMES, NAMES, st.sampled_from(["", " AS RESTRICTIVE"]))
+def test_policy_entry_yields_its_table_and_kind(policy, name, kind):
+    table = f"public.{quote(name)}"
+    _, entry = read(f"-- Name: {policy}; Type: POLICY; Schema: s\nCREATE POLICY {quote(policy)} ON {table}{kind};\n")
+    assert (entry.name, entry.find(dump_script.CREATE_POLICY)) == (policy, [[table, kind]])
+
+
+def test_unread_rows_are_not_mistaken_for_statements():
+    *_, last = read("COPY s.t (a) FROM stdin;\n-- Name: t; Type: TABLE; \nDROP TABLE t;\n\\.\nSELECT 1;\n")
+    assert last == ("", "", b"SELECT 1;\n")
+
+
+@pytest.mark.parametrize(
+    ("script", "problem"), [("COPY s.t (a) FROM stdin;\n1\n", "prematurely"), ("COPY ? FROM stdin;\n", "unknown")]
+)
+def test_damaged_table_data_is_rejected(script, problem):
+    with pytest.raises(InvalidInputError, match=problem):
+        list(read(script))
