@@ -28,7 +28,6 @@ LAYERS = """
 ORDER = LAYERS.split()
 
 _BOTH_APIS = {
-    ("postgres.transaction", "postgres.pool"): "a transaction returns its connection to the pool that created it",
     ("postgres.transaction", "postgres.session"): "a transaction owns the ORM session that joins it",
 }
 EXCEPTIONS = {

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, NoReturn, Protocol, Self, TypeVar, TypeVarTuple
 
 import psycopg
 import sqlalchemy.exc
@@ -19,7 +19,8 @@ import sqlalchemy.exc
 from mesh_storage.aio.concurrency import call_sqlalchemy, join_owned
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.deadline_connection import ABORTED, IDLE, LOST
-from mesh_storage.aio.postgres.transaction_setup import begin_through, local_settings
+from mesh_storage.aio.postgres.transaction_setup import Pooler, begin_through, local_settings
+from mesh_storage.aio.postgres.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.errors import (
     IN_FAILED_TRANSACTION,
     NOT_SUPPORTED,
@@ -32,7 +33,8 @@ from mesh_storage.errors import (
     translate,
 )
 from mesh_storage.models.object_rollback import UndoLog
-from mesh_storage.postgres.events.listeners import Listeners
+from mesh_storage.orm.session_class import SessionFactory
+from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.postgres.transaction.error_mapping import (
@@ -51,11 +53,12 @@ from mesh_storage.postgres.transaction.options import (
     RELAX_ONE,
     TransactionOptions,
 )
+from mesh_storage.sharding.number_reserve import NumberReserve
+from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process
 
-if TYPE_CHECKING:  # These modules import this module, so a run-time import would be circular.
-    from mesh_storage.aio.postgres.pool import AsyncPool
+if TYPE_CHECKING:  # That module imports this one, so a run-time import would be circular.
     from mesh_storage.aio.postgres.session import AsyncJoinedSession
 
 logger = logging.getLogger("mesh_storage")
@@ -69,6 +72,24 @@ _OF_CONNECTION = (
     *("_emits_events", "_repeats_checkout"),
 )
 """The attributes that move with a connection from one transaction to another."""
+
+
+class AsyncLender(Protocol):
+    """The part of a connection pool that its transactions and their repositories use."""
+
+    sessions: SessionFactory
+    listeners: ListenerTracker
+    pooler: Pooler | None
+    last_commit: object
+    is_distributed: bool
+    shard_map: ShardMap | None
+    shard_map_expires_at: float
+    delivery_numbers: NumberReserve
+    workers: AsyncWorkerMonitor
+
+    async def acquire(self, options: TransactionOptions) -> AsyncTransaction: ...
+
+    async def release(self, transaction: AsyncTransaction) -> None: ...
 
 
 class AsyncTransaction:
@@ -97,7 +118,7 @@ class AsyncTransaction:
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
 
     def __init__(
-        self, pool: AsyncPool, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
+        self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
     ) -> None:
         self.pool = pool
         self.connection = connection

@@ -9,14 +9,15 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 from weakref import WeakMethod
 
 from mesh_storage.aio.concurrency import AsyncPeriodicTask, join_owned, start, wait_at_most
+from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.deadline_connection import ACTIVE
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage.util.clock import now
@@ -35,12 +36,21 @@ _MAX_AGE_S = 1.0
 _WATCH_INTERVAL_S = 0.5
 
 
+class _Transaction(Protocol):
+    """The part of a transaction that probes and watchdogs use."""
+
+    connection: AsyncServerConnection
+    closed: bool
+
+    async def fetch_all(self, statement: Statement, parameters: Parameters) -> list[Row]: ...
+
+
 class _ProbePool(Protocol):
     """The part of a connection pool that probes use."""
 
     closed: bool
 
-    async def acquire(self, options: TransactionOptions) -> AsyncTransaction: ...
+    async def acquire(self, options: TransactionOptions) -> AbstractAsyncContextManager[_Transaction]: ...
 
     async def close(self) -> None: ...
 
@@ -53,7 +63,7 @@ class _Probe:
         self.had_failed = had_failed
         """Whether the worker's previous probe failed."""
         self.has_answered = False
-        self.transaction: AsyncTransaction | None = None
+        self.transaction: _Transaction | None = None
         self.task = start(pool, self._run, pool, receiver)
 
     async def _run(self, pool: _ProbePool, receiver: str) -> None:
@@ -129,7 +139,7 @@ class AsyncWatchdog:
         monitor: AsyncWorkerMonitor,
         groups: ReceiversByWorker,
         workers: Collection[int],
-        get_transaction: Callable[[], AsyncTransaction | None],
+        get_transaction: Callable[[], _Transaction | None],
     ) -> None:
         self._monitor = monitor
         self._groups = groups
@@ -157,7 +167,7 @@ class AsyncWatchdog:
         return _WATCH_INTERVAL_S
 
 
-def _is_waiting(transaction: AsyncTransaction | None) -> bool:
+def _is_waiting(transaction: _Transaction | None) -> bool:
     return (
         transaction is not None
         and transaction.connection.pgconn.transaction_status == ACTIVE
@@ -165,6 +175,6 @@ def _is_waiting(transaction: AsyncTransaction | None) -> bool:
     )
 
 
-def _disconnect(transaction: AsyncTransaction | None) -> None:
+def _disconnect(transaction: _Transaction | None) -> None:
     if transaction is not None and _is_waiting(transaction):
         transaction.connection.abort(disconnect=True)

@@ -6,7 +6,7 @@ The library has its own pool because it needs a separate timeout for each wait, 
 immediate error (not after the full wait) when the server is down, and immediate recovery when the server is back.
 psycopg_pool uses 1.04 to 1.35 times as much CPU per call, needs 4 to 9 s to recover, and permanently loses a connection
 on Ctrl-C. SQLAlchemy's pools use 1.46 to 1.63 times as much CPU. psycopg_pool could replace this module once it fails
-fast and accepts a timeout per wait.
+and recovers fast.
 
 Connections are opened through a SQLAlchemy engine, whose pool events are emitted for each use of a connection.
 """

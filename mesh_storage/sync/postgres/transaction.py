@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Self, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, NoReturn, Protocol, Self, TypeVar, TypeVarTuple
 
 import psycopg
 import sqlalchemy.exc
@@ -30,7 +30,8 @@ from mesh_storage.errors import (
     translate,
 )
 from mesh_storage.models.object_rollback import UndoLog
-from mesh_storage.postgres.events.listeners import Listeners
+from mesh_storage.orm.session_class import SessionFactory
+from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.postgres.transaction.error_mapping import (
@@ -49,15 +50,17 @@ from mesh_storage.postgres.transaction.options import (
     RELAX_ONE,
     TransactionOptions,
 )
+from mesh_storage.sharding.number_reserve import NumberReserve
+from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.sync.concurrency import call_sqlalchemy, join_owned
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.deadline_connection import ABORTED, IDLE, LOST
-from mesh_storage.sync.postgres.transaction_setup import begin_through, local_settings
+from mesh_storage.sync.postgres.transaction_setup import Pooler, begin_through, local_settings
+from mesh_storage.sync.postgres.worker_monitor import WorkerMonitor
 from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process
 
-if TYPE_CHECKING:  # These modules import this module, so a run-time import would be circular.
-    from mesh_storage.sync.postgres.pool import Pool
+if TYPE_CHECKING:  # That module imports this one, so a run-time import would be circular.
     from mesh_storage.sync.postgres.session import JoinedSession
 
 logger = logging.getLogger("mesh_storage")
@@ -71,6 +74,24 @@ _OF_CONNECTION = (
     *("_emits_events", "_repeats_checkout"),
 )
 """The attributes that move with a connection from one transaction to another."""
+
+
+class Lender(Protocol):
+    """The part of a connection pool that its transactions and their repositories use."""
+
+    sessions: SessionFactory
+    listeners: ListenerTracker
+    pooler: Pooler | None
+    last_commit: object
+    is_distributed: bool
+    shard_map: ShardMap | None
+    shard_map_expires_at: float
+    delivery_numbers: NumberReserve
+    workers: WorkerMonitor
+
+    def acquire(self, options: TransactionOptions) -> Transaction: ...
+
+    def release(self, transaction: Transaction) -> None: ...
 
 
 class Transaction:
@@ -99,7 +120,7 @@ class Transaction:
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
 
     def __init__(
-        self, pool: Pool, connection: ServerConnection, options: TransactionOptions, deadline: float | None
+        self, pool: Lender, connection: ServerConnection, options: TransactionOptions, deadline: float | None
     ) -> None:
         self.pool = pool
         self.connection = connection

@@ -11,16 +11,17 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from typing import Protocol
 from weakref import WeakMethod
 
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage.sync.concurrency import PeriodicTask, join_owned, start, wait_at_most
+from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.deadline_connection import ACTIVE
-from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
@@ -37,12 +38,21 @@ _MAX_AGE_S = 1.0
 _WATCH_INTERVAL_S = 0.5
 
 
+class _Transaction(Protocol):
+    """The part of a transaction that probes and watchdogs use."""
+
+    connection: ServerConnection
+    closed: bool
+
+    def fetch_all(self, statement: Statement, parameters: Parameters) -> list[Row]: ...
+
+
 class _ProbePool(Protocol):
     """The part of a connection pool that probes use."""
 
     closed: bool
 
-    def acquire(self, options: TransactionOptions) -> Transaction: ...
+    def acquire(self, options: TransactionOptions) -> AbstractContextManager[_Transaction]: ...
 
     def close(self) -> None: ...
 
@@ -55,7 +65,7 @@ class _Probe:
         self.had_failed = had_failed
         """Whether the worker's previous probe failed."""
         self.has_answered = False
-        self.transaction: Transaction | None = None
+        self.transaction: _Transaction | None = None
         self.task = start(pool, self._run, pool, receiver)
 
     def _run(self, pool: _ProbePool, receiver: str) -> None:
@@ -131,7 +141,7 @@ class Watchdog:
         monitor: WorkerMonitor,
         groups: ReceiversByWorker,
         workers: Collection[int],
-        get_transaction: Callable[[], Transaction | None],
+        get_transaction: Callable[[], _Transaction | None],
     ) -> None:
         self._monitor = monitor
         self._groups = groups
@@ -159,7 +169,7 @@ class Watchdog:
         return _WATCH_INTERVAL_S
 
 
-def _is_waiting(transaction: Transaction | None) -> bool:
+def _is_waiting(transaction: _Transaction | None) -> bool:
     return (
         transaction is not None
         and transaction.connection.pgconn.transaction_status == ACTIVE
@@ -167,6 +177,6 @@ def _is_waiting(transaction: Transaction | None) -> bool:
     )
 
 
-def _disconnect(transaction: Transaction | None) -> None:
+def _disconnect(transaction: _Transaction | None) -> None:
     if transaction is not None and _is_waiting(transaction):
         transaction.connection.abort(disconnect=True)
