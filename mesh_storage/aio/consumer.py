@@ -26,10 +26,10 @@ from mesh_storage.messaging.handler_call import CURRENT_CALL, HandlerCall, ident
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import (
-    ConsumingOutage,
-    DependencyOutage,
     is_transient,
     is_unavailable_or_timed_out,
+    track_consumer,
+    track_dependencies,
 )
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.util import clock
@@ -70,8 +70,8 @@ class AsyncConsumer:
         self._handle = handle
         self._options = options
         self._ended = False
-        self._outage = ConsumingOutage(options.title)
-        self._dependencies = DependencyOutage(options.title)
+        self._outage = track_consumer(options.title)
+        self._dependencies = track_dependencies(options.title)
         self._leased = set[Delivery]()
         """The claimed deliveries whose leases this worker keeps extending."""
         self._routing = AsyncConsumerRouting(pool, options.receivers)
@@ -322,7 +322,7 @@ class AsyncConsumer:
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
-            await self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.pause(error)))
+            await self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.postpone(error)))
         else:
             self._log(delivery, error)
             await self._retry_or_bury(delivery, error)

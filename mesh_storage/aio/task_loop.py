@@ -30,7 +30,7 @@ from mesh_storage.messaging.consumer_options import (
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import LogThrottle, TaskOutage
+from mesh_storage.postgres.transaction.outage import LogThrottle, track_task
 from mesh_storage.tables import validation
 from mesh_storage.util.callbacks import check_arguments, check_done
 from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
@@ -82,7 +82,7 @@ class AsyncTaskLoop:
         self._work = work
         self._stop = check_stop(stop)
         self._has_ended = False
-        self._outage = TaskOutage(self._name)
+        self._outage = track_task(self._name)
 
     async def run(self) -> None:
         """Run the task whenever it is due, until the loop is stopped."""

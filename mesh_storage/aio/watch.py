@@ -13,7 +13,7 @@ from mesh_storage.changefeed.types import Batch, Watchable, name_of
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import Outage
+from mesh_storage.postgres.transaction.outage import track_watch
 from mesh_storage.util import clock
 from mesh_storage.util.durations import Duration, check_seconds
 
@@ -53,7 +53,7 @@ class AsyncWatch:
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Yield batches until the storage is closed."""
-        outage = Outage()
+        outage = track_watch()
         bookmark = clock.now() + _BOOKMARK_S
         self.seen_at = clock.now()
         while True:

@@ -19,10 +19,10 @@ from mesh_storage.messaging.handler_call import CURRENT_CALL, HandlerCall, ident
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import (
-    ConsumingOutage,
-    DependencyOutage,
     is_transient,
     is_unavailable_or_timed_out,
+    track_consumer,
+    track_dependencies,
 )
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.sync.callbacks import call_handler
@@ -72,8 +72,8 @@ class Consumer:
         self._handle = handle
         self._options = options
         self._ended = False
-        self._outage = ConsumingOutage(options.title)
-        self._dependencies = DependencyOutage(options.title)
+        self._outage = track_consumer(options.title)
+        self._dependencies = track_dependencies(options.title)
         self._leased = set[Delivery]()
         """The claimed deliveries whose leases this worker keeps extending."""
         self._routing = ConsumerRouting(pool, options.receivers)
@@ -322,7 +322,7 @@ class Consumer:
         elif isinstance(error, MeshStorageError) and is_transient(error) and not (lost and error.sqlstate is None):
             logger.debug("delivery failed", exc_info=error)
             self._count(error, "retried")
-            self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.pause(error)))
+            self._retry_or_bury(delivery, error, timedelta(seconds=self._dependencies.postpone(error)))
         else:
             self._log(delivery, error)
             self._retry_or_bury(delivery, error)

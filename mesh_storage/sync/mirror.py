@@ -14,7 +14,7 @@ from mesh_storage.changefeed.mirror_view import Mirrored, MirroredAggregate, Sna
 from mesh_storage.changefeed.types import Watchable, name_of
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.postgres.spool import Spool
-from mesh_storage.postgres.transaction.outage import Outage
+from mesh_storage.postgres.transaction.outage import track_watch
 from mesh_storage.sync.concurrency import PeriodicTask, wait_for_event
 from mesh_storage.sync.watch import Watch
 from mesh_storage.util import clock
@@ -41,7 +41,7 @@ class Mirror(Mirrored):
         self._entries: Mapping[Any, Any] = self._kinds
         """The mapping that lookups use. A mirror of one table replaces this mapping on every change, while a mirror of
         several tables never replaces it."""
-        self._outage = Outage()
+        self._outage = track_watch()
         self._process = Process.current
         self._following: PeriodicTask | None = None
         self._has_ended = False
@@ -102,7 +102,7 @@ class Mirror(Mirrored):
             time.sleep(pause)
             pause = self._poll()
         # After the initial load, retry on every error except `ClosedError`, because the cause may be fixed later.
-        self._outage = Outage(lambda error: not isinstance(error, ClosedError))
+        self._outage = track_watch(lambda error: not isinstance(error, ClosedError))
         self._last_awaited = self._next_change
         self._following = PeriodicTask(WeakMethod(self._follow), pause)
         return self

@@ -22,7 +22,7 @@ from mesh_storage.messaging.consumer_options import (
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import LogThrottle, TaskOutage
+from mesh_storage.postgres.transaction.outage import LogThrottle, track_task
 from mesh_storage.sync.callbacks import call_handler, call_work, check_work
 from mesh_storage.sync.concurrency import PeriodicTask, run_gracefully
 from mesh_storage.sync.lease import Lease
@@ -84,7 +84,7 @@ class TaskLoop:
         self._work = work
         self._stop = check_stop(stop)
         self._has_ended = False
-        self._outage = TaskOutage(self._name)
+        self._outage = track_task(self._name)
 
     def run(self) -> None:
         """Run the task whenever it is due, until the loop is stopped."""

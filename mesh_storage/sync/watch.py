@@ -12,7 +12,7 @@ from mesh_storage.changefeed.types import Batch, Watchable, name_of
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
 from mesh_storage.postgres.spool import Spool
 from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import Outage
+from mesh_storage.postgres.transaction.outage import track_watch
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.repositories.changes import ChangeReader
 from mesh_storage.sync.waiter import Waiter, interruptible_sleep
@@ -55,7 +55,7 @@ class Watch:
 
     def batches(self) -> Generator[Batch, None, None]:
         """Yield batches until the storage is closed."""
-        outage = Outage()
+        outage = track_watch()
         bookmark = clock.now() + _BOOKMARK_S
         self.seen_at = clock.now()
         while True:

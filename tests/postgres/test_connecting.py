@@ -19,7 +19,7 @@ from pydantic import SecretStr
 from mesh_storage import MeshStorage, Settings, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.postgres.connect.conninfo import connect_arguments
-from mesh_storage.postgres.transaction.outage import Outage
+from mesh_storage.postgres.transaction.outage import track_watch
 from mesh_storage.schema.migrations import runner
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.sync.postgres.engine import create_engine
@@ -245,7 +245,7 @@ def test_outage_retry_delay_doubles_up_to_one_second(
     monkeypatch: pytest.MonkeyPatch, chance: float, share: float
 ) -> None:
     monkeypatch.setattr(random, "random", lambda: chance)
-    outage = Outage()
+    outage = track_watch()
     error = UnavailableError("away", retryable=True)
     assert [outage.pause(error) for _ in range(8)] == [
         pytest.approx(share * longest) for longest in (0.05, 0.1, 0.2, 0.4, 0.8, 1, 1, 1)

@@ -68,7 +68,7 @@ class AsyncBatchSender:
             await self._send(take, _LOCK_TIMEOUT_MS)
             return
         worker, slots, direct = self._route
-        if not (slots.try_acquire() or await slots.acquire(self._pool.timeout)):
+        if not await slots.acquire(self._pool.timeout):
             self._fail(take(), UnavailableError(NO_FREE_SLOT))
             return
         try:

@@ -184,12 +184,10 @@ class AsyncBatcher:
 
     async def _fall_back(self, call: AsyncCall, separately: Separately) -> Any:
         remaining = math.inf if call.deadline is None else max(0.0, call.deadline - now())
-        if not await self._fallbacks.acquire(min(self._pool.timeout, remaining)):
-            raise self._pool.timeout_error(remaining)
-        try:
+        async with self._fallbacks.hold(
+            min(self._pool.timeout, remaining), lambda: self._pool.timeout_error(remaining)
+        ):
             return await separately(call, None)
-        finally:
-            self._fallbacks.release()
 
     def _may_bypass(self, call: AsyncCall) -> bool:
         with self._lock:
@@ -231,7 +229,7 @@ class AsyncBatcher:
         """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
         waiters = self._lock_waiters
         end = min(now() + self._lock_timeout, call.deadline or math.inf)
-        while not waiters.try_acquire() and not await waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
+        while not await waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
             if call.deadline is not None and now() >= call.deadline:
                 raise StorageTimeoutError("the call exceeded its timeout while it waited for a locked row")
             try:

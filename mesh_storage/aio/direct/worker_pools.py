@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 from weakref import WeakSet
 
@@ -170,15 +170,9 @@ class AsyncWorkerPools:
         self._expires_at = self._refreshed_at = -math.inf
         self._turn = AsyncFairSemaphore(1)
 
-    @asynccontextmanager
-    async def _take_turn(self) -> AsyncGenerator[None]:
+    def _take_turn(self) -> AbstractAsyncContextManager[None]:
         """Let one caller at a time ask the coordinator, because the answer also serves the others."""
-        if not self._turn.try_acquire() and not await self._turn.acquire(max(self._coordinator.timeout, _RETRY_S)):
-            raise self._coordinator.timeout_error(None)
-        try:
-            yield
-        finally:
-            self._turn.release()
+        return self._turn.hold(max(self._coordinator.timeout, _RETRY_S), lambda: self._coordinator.timeout_error(None))
 
     async def _refresh(self) -> None:
         layout = await self._load_layout()

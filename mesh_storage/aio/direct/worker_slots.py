@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple
 
 from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
@@ -47,14 +46,8 @@ class AsyncWorkerSlots:
         """Return the slots of one worker."""
         return self._semaphores.setdefault(worker, AsyncFairSemaphore(count_slots(self._pool.size)))
 
-    @asynccontextmanager
-    async def hold(self, worker: int, timeout: float | None) -> AsyncGenerator[None]:
+    def hold(self, worker: int, timeout: float | None) -> AbstractAsyncContextManager[None]:
         """Hold one of a worker's slots during the block."""
-        slots = self.get(worker)
         limit = min(self._pool.timeout, timeout or math.inf)
-        if not slots.try_acquire() and not await slots.acquire(limit):
-            raise (StorageTimeoutError if limit == timeout else UnavailableError)(NO_FREE_SLOT, retryable=True)
-        try:
-            yield
-        finally:
-            slots.release()
+        error_class = StorageTimeoutError if limit == timeout else UnavailableError
+        return self.get(worker).hold(limit, lambda: error_class(NO_FREE_SLOT, retryable=True))

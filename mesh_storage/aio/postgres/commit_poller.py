@@ -51,7 +51,7 @@ class AsyncCommitPoller:
         self, acquire: Callable[[TransactionOptions], Awaitable[AsyncTransaction]], max_age: float
     ) -> PollResult:
         """Return the cached result, polling the server first if it is older than `max_age` seconds."""
-        if not self._lock.try_acquire() and not await self._lock.acquire(_LOCK_TIMEOUT_S):
+        if not await self._lock.acquire(_LOCK_TIMEOUT_S):
             return PollResult(clock.now())
         try:
             polled_at = clock.now()

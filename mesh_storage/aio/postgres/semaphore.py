@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
 
 from mesh_storage.aio.concurrency import AsyncWakeup
 
@@ -39,6 +41,8 @@ class AsyncFairSemaphore:
 
         `is_first` is for a caller that had its turn, but could not use it.
         """
+        if self.try_acquire():
+            return True
         turn = AsyncWakeup()
         queued = False
         try:
@@ -52,6 +56,16 @@ class AsyncFairSemaphore:
                 self.release()
             raise
         return not self._withdraw(turn)
+
+    @asynccontextmanager
+    async def hold(self, timeout: float, create_error: Callable[[], Exception]) -> AsyncGenerator[None]:
+        """Hold a slot during the block, or raise an error if none becomes free within `timeout` seconds."""
+        if not await self.acquire(timeout):
+            raise create_error()
+        try:
+            yield
+        finally:
+            self.release()
 
     def release(self) -> None:
         """Release a slot, and pass it to the first waiter if there is any."""

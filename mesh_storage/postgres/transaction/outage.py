@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from mesh_storage.errors import (
     LOCK_NOT_AVAILABLE,
@@ -44,98 +45,106 @@ def is_transient(error: MeshStorageError) -> bool:
 
 
 class Outage(Backoff):
-    """Tracks database outages for a retry loop that runs until the storage is closed."""
+    """Tracks outages for a retry loop that runs until the storage is closed.
 
-    def __init__(self, passes: Callable[[MeshStorageError], bool] = is_unavailable_or_locked) -> None:
+    `log_begin` receives the first error's class name and SQLSTATE, and `log_end` the attempts and seconds. They are
+    functions, because the manual's list of log events is generated from literal logger calls.
+    """
+
+    def __init__(
+        self,
+        is_retryable: Callable[[MeshStorageError], bool],
+        log_begin: Callable[[str, str | None], None],
+        log_end: Callable[[int, float], None],
+    ) -> None:
         super().__init__(first=0.05, longest=1.0)
-        self._passes = passes
+        self._is_retryable = is_retryable
+        self._log_begin = log_begin
+        self._log_end = log_end
         self._started_at = 0.0
 
     def pause(self, error: MeshStorageError) -> float:
         """Return the retry delay in seconds, and log the first failure of an outage. Re-raise non-transient errors."""
-        if not self._passes(error):
+        if not self._is_retryable(error):
             raise error
         if not self.failures:
             self._started_at = clock.now()
             self._log_begin(type(error).__name__, error.sqlstate)
         return self.next_pause()
 
-    def over(self) -> None:
-        """Record a successful attempt, and log the end of the outage if there was one."""
-        if self.failures:
-            self._log_end(round(clock.now() - self._started_at, 3))
-            self.reset()
-
-    def _log_begin(self, error: str, sqlstate: str | None) -> None:
-        logger.warning(
-            "watch interrupted; it will resume automatically",
-            extra={"event": "watch", "error": error, "sqlstate": sqlstate},
-        )
-
-    def _log_end(self, seconds: float) -> None:
-        logger.info("watch resumed", extra={"event": "watch", "attempts": self.failures, "duration_s": seconds})
-
-
-class ConsumingOutage(Outage):
-    """Tracks outages for a loop that consumes deliveries."""
-
-    def __init__(self, receiver: str) -> None:
-        # The consumer also continues after a commit that the synchronous standby did not confirm. This is safe because
-        # the commit did succeed on the primary, so the retry does not repeat the work.
-        super().__init__(is_unavailable_or_timed_out)
-        self._receiver = receiver
-
-    def _log_begin(self, error: str, sqlstate: str | None) -> None:
-        logger.warning(
-            "consuming interrupted; it will resume automatically",
-            extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
-        )
-
-    def _log_end(self, seconds: float) -> None:
-        logger.info(
-            "consuming resumed",
-            extra={"event": "consume", "receiver": self._receiver, "attempts": self.failures, "duration_s": seconds},
-        )
-
-
-class DependencyOutage(ConsumingOutage):
-    """Tracks outages of a handler's external dependencies, such as another database."""
-
-    def pause(self, error: MeshStorageError) -> float:
-        """Return the delay in seconds before a message is retried.
-
-        The delay is roughly the duration of the outage so far, up to 30 seconds.
-        """
-        shortest = super().pause(error)
+    def postpone(self, error: MeshStorageError) -> float:
+        """Like `pause`, but return roughly the duration of the outage so far, up to 30 seconds."""
+        shortest = self.pause(error)
         elapsed = min(_MAX_HANDLER_DELAY_S, clock.now() - self._started_at)
         return max(shortest, with_jitter(elapsed))
 
-    def _log_begin(self, error: str, sqlstate: str | None) -> None:
-        logger.warning(
+    def over(self) -> None:
+        """Record a successful attempt, and log the end of the outage if there was one."""
+        if self.failures:
+            self._log_end(self.failures, round(clock.now() - self._started_at, 3))
+            self.reset()
+
+
+def track_watch(is_retryable: Callable[[MeshStorageError], bool] = is_unavailable_or_locked) -> Outage:
+    """Track the outages of a watch or a mirror."""
+    return Outage(
+        is_retryable,
+        lambda error, sqlstate: logger.warning(
+            "watch interrupted; it will resume automatically",
+            extra={"event": "watch", "error": error, "sqlstate": sqlstate},
+        ),
+        lambda attempts, seconds: logger.info(
+            "watch resumed", extra={"event": "watch", "attempts": attempts, "duration_s": seconds}
+        ),
+    )
+
+
+def track_consumer(receiver: str) -> Outage:
+    """Track the outages of a loop that consumes deliveries."""
+    # The consumer also continues after a commit that the synchronous standby did not confirm. This is safe because
+    # the commit did succeed on the primary, so the retry does not repeat the work.
+    return Outage(
+        is_unavailable_or_timed_out,
+        lambda error, sqlstate: logger.warning(
+            "consuming interrupted; it will resume automatically",
+            extra={"event": "consume", "receiver": receiver, "error": error, "sqlstate": sqlstate},
+        ),
+        partial(_log_consumer_resumed, receiver),
+    )
+
+
+def track_dependencies(receiver: str) -> Outage:
+    """Track the outages of a handler's external dependencies, such as another database."""
+    return Outage(
+        is_unavailable_or_timed_out,
+        lambda error, sqlstate: logger.warning(
             "a handler dependency is unavailable or locked; its deliveries will be retried without counting toward "
             "max_attempts",
-            extra={"event": "consume", "receiver": self._receiver, "error": error, "sqlstate": sqlstate},
-        )
+            extra={"event": "consume", "receiver": receiver, "error": error, "sqlstate": sqlstate},
+        ),
+        partial(_log_consumer_resumed, receiver),
+    )
 
 
-class TaskOutage(Outage):
-    """An outage that keeps a periodic task from reading its schedule or acquiring its lease."""
+def _log_consumer_resumed(receiver: str, attempts: int, seconds: float) -> None:
+    logger.info(
+        "consuming resumed",
+        extra={"event": "consume", "receiver": receiver, "attempts": attempts, "duration_s": seconds},
+    )
 
-    def __init__(self, task: str) -> None:
-        super().__init__(is_unavailable_or_timed_out)
-        self._task = task
 
-    def _log_begin(self, error: str, sqlstate: str | None) -> None:
-        logger.warning(
+def track_task(task: str) -> Outage:
+    """Track the outages that keep a periodic task from reading its schedule or acquiring its lease."""
+    return Outage(
+        is_unavailable_or_timed_out,
+        lambda error, sqlstate: logger.warning(
             "task interrupted; it will resume automatically",
-            extra={"event": "task", "task": self._task, "error": error, "sqlstate": sqlstate},
-        )
-
-    def _log_end(self, seconds: float) -> None:
-        logger.info(
-            "task resumed",
-            extra={"event": "task", "task": self._task, "attempts": self.failures, "duration_s": seconds},
-        )
+            extra={"event": "task", "task": task, "error": error, "sqlstate": sqlstate},
+        ),
+        lambda attempts, seconds: logger.info(
+            "task resumed", extra={"event": "task", "task": task, "attempts": attempts, "duration_s": seconds}
+        ),
+    )
 
 
 class LogThrottle:

@@ -70,7 +70,7 @@ class BatchSender:
             self._send(take, _LOCK_TIMEOUT_MS)
             return
         worker, slots, direct = self._route
-        if not (slots.try_acquire() or slots.acquire(self._pool.timeout)):
+        if not slots.acquire(self._pool.timeout):
             self._fail(take(), UnavailableError(NO_FREE_SLOT))
             return
         try:

@@ -184,12 +184,8 @@ class Batcher:
 
     def _fall_back(self, call: Call, separately: Separately) -> Any:
         remaining = math.inf if call.deadline is None else max(0.0, call.deadline - now())
-        if not self._fallbacks.acquire(min(self._pool.timeout, remaining)):
-            raise self._pool.timeout_error(remaining)
-        try:
+        with self._fallbacks.hold(min(self._pool.timeout, remaining), lambda: self._pool.timeout_error(remaining)):
             return separately(call, None)
-        finally:
-            self._fallbacks.release()
 
     def _may_bypass(self, call: Call) -> bool:
         with self._lock:
@@ -231,7 +227,7 @@ class Batcher:
         """Run a call whose row is locked. While the call may not wait in the server, check the row periodically."""
         waiters = self._lock_waiters
         end = min(now() + self._lock_timeout, call.deadline or math.inf)
-        while not waiters.try_acquire() and not waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
+        while not waiters.acquire(max(0.0, min(_PROBE_INTERVAL_S, end - now()))):
             if call.deadline is not None and now() >= call.deadline:
                 raise StorageTimeoutError("the call exceeded its timeout while it waited for a locked row")
             try:

@@ -7,8 +7,8 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 from weakref import WeakSet
 
@@ -172,15 +172,9 @@ class WorkerPools:
         self._expires_at = self._refreshed_at = -math.inf
         self._turn = FairSemaphore(1)
 
-    @contextmanager
-    def _take_turn(self) -> Generator[None, None]:
+    def _take_turn(self) -> AbstractContextManager[None]:
         """Let one caller at a time ask the coordinator, because the answer also serves the others."""
-        if not self._turn.try_acquire() and not self._turn.acquire(max(self._coordinator.timeout, _RETRY_S)):
-            raise self._coordinator.timeout_error(None)
-        try:
-            yield
-        finally:
-            self._turn.release()
+        return self._turn.hold(max(self._coordinator.timeout, _RETRY_S), lambda: self._coordinator.timeout_error(None))
 
     def _refresh(self) -> None:
         layout = self._load_layout()

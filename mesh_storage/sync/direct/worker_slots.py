@@ -5,8 +5,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from mesh_storage.errors import StorageTimeoutError, UnavailableError
@@ -49,14 +48,8 @@ class WorkerSlots:
         """Return the slots of one worker."""
         return self._semaphores.setdefault(worker, FairSemaphore(count_slots(self._pool.size)))
 
-    @contextmanager
-    def hold(self, worker: int, timeout: float | None) -> Generator[None, None]:
+    def hold(self, worker: int, timeout: float | None) -> AbstractContextManager[None]:
         """Hold one of a worker's slots during the block."""
-        slots = self.get(worker)
         limit = min(self._pool.timeout, timeout or math.inf)
-        if not slots.try_acquire() and not slots.acquire(limit):
-            raise (StorageTimeoutError if limit == timeout else UnavailableError)(NO_FREE_SLOT, retryable=True)
-        try:
-            yield
-        finally:
-            slots.release()
+        error_class = StorageTimeoutError if limit == timeout else UnavailableError
+        return self.get(worker).hold(limit, lambda: error_class(NO_FREE_SLOT, retryable=True))

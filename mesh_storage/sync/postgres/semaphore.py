@@ -5,6 +5,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 
 from mesh_storage.sync.concurrency import Wakeup
 
@@ -41,6 +43,8 @@ class FairSemaphore:
 
         `is_first` is for a caller that had its turn, but could not use it.
         """
+        if self.try_acquire():
+            return True
         turn = Wakeup()
         queued = False
         try:
@@ -54,6 +58,16 @@ class FairSemaphore:
                 self.release()
             raise
         return not self._withdraw(turn)
+
+    @contextmanager
+    def hold(self, timeout: float, create_error: Callable[[], Exception]) -> Generator[None, None]:
+        """Hold a slot during the block, or raise an error if none becomes free within `timeout` seconds."""
+        if not self.acquire(timeout):
+            raise create_error()
+        try:
+            yield
+        finally:
+            self.release()
 
     def release(self) -> None:
         """Release a slot, and pass it to the first witer if there is any."""
