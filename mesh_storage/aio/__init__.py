@@ -5,8 +5,10 @@ All code that performs I/O for a storage is written here; `sync/` is generated f
 
 from importlib.util import find_spec
 
+from mesh_storage.util.extras import describe_extra
+
 if find_spec("greenlet") is None:
-    raise ImportError("mesh_storage.aio needs greenlet: install mesh-storage[async]")
+    raise ImportError(f"mesh_storage.aio needs {describe_extra('async')}")
 
 from mesh_storage.aio.blocking_calls import AsyncOpening
 from mesh_storage.aio.cache.repositories import (

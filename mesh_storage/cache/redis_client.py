@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
+from mesh_storage.util.extras import describe_extra
 
 _TIMEOUT_S = 0.1
 """Default timeout in seconds for a Redis response. The sync client also uses this value as its connect timeout."""
@@ -78,7 +79,7 @@ def moved_to(error: Exception) -> Address | None:
 
 def _check(url: object) -> None:
     if find_spec("redis") is None:
-        raise ConfigurationError("a cache needs the redis extra: pip install 'mesh-storage[redis]'")
+        raise ConfigurationError(f"a cache needs {describe_extra('redis')}")
     if not isinstance(url, str):
         raise InvalidInputError(f"redis_url must be a str, not {type(url).__name__}", field="redis_url")
 

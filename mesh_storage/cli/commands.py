@@ -38,6 +38,7 @@ from mesh_storage.settings import Settings
 from mesh_storage.sync.bootstrap import opened
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.storage import MeshStorage
+from mesh_storage.util.extras import describe_extra
 
 
 def run(options: argparse.Namespace) -> Answer:
@@ -294,9 +295,7 @@ def _completion(options: argparse.Namespace) -> Answer:
     try:
         import shtab
     except ImportError as error:
-        raise ConfigurationError(
-            "shell completion requires the completion extra: install mesh-storage[completion]"
-        ) from error
+        raise ConfigurationError(f"shell completion requires {describe_extra('completion')}") from error
     script = shtab.complete(command_line(directories=shtab.DIRECTORY, files=shtab.FILE), shell=options.shell)
     return Exit.OK, {"shell": options.shell, "script": script}, script
 

@@ -20,10 +20,11 @@ from mesh_storage.embedded import supervisor
 from mesh_storage.errors import ConfigurationError, UnavailableError
 from mesh_storage.postgres.connect import libpq_env
 from mesh_storage.util import platforms
+from mesh_storage.util.extras import describe_extra
 
 _NOT_INSTALLED = (
-    "no bundled PostgreSQL: install mesh-storage[embedded], or set MESH_STORAGE_URL (for the databases of tests, "
-    "MESH_STORAGE_TEST_URL) to the URL of a server"
+    f"no bundled PostgreSQL: install {describe_extra('embedded')}, or set MESH_STORAGE_URL (for the databases of "
+    "tests, MESH_STORAGE_TEST_URL) to the URL of a server"
 )
 _VERSIONS = {"18": "pginstall18", "16": "pginstall"}
 _START_TIMEOUT_S = 60.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
+from mesh_storage.util.extras import describe_extra
 
 if TYPE_CHECKING:  # OpenTelemetry is an optional dependency.
     from opentelemetry.metrics import MeterProvider
@@ -39,7 +40,7 @@ class Telemetry:
         try:
             from opentelemetry import metrics, trace
         except ImportError as error:
-            raise ConfigurationError("telemetry needs OpenTelemetry: pip install 'mesh-storage[otel]'") from error
+            raise ConfigurationError(f"telemetry needs OpenTelemetry; install {describe_extra('otel')}") from error
         for name, provider, kind in (
             ("meter_provider", meter_provider, metrics.MeterProvider),
             ("tracer_provider", tracer_provider, trace.TracerProvider),

@@ -12,6 +12,12 @@ distributed as a single-node Citus cluster, which requires Citus on the server a
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib.util import find_spec
+
+from mesh_storage.util.extras import describe_extra
+
+if find_spec("pytest") is None or find_spec("factory") is None:
+    raise ModuleNotFoundError(f"mesh_storage.testing needs {describe_extra('testing')}")
 
 import pytest
 

@@ -16,6 +16,7 @@ from mesh_storage.topology.columns import list_examples, quoted
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import Topology, unreadable
 from mesh_storage.topology.tables import EMPTY, Options, Table, is_blank
+from mesh_storage.util.extras import describe_extra
 
 _USUAL_TITLES = ("nodes", "devices", "hosts", "inventory", "links", "edges", "routes")
 _FORMULA_ERRORS = ("#N/A", "#REF!", "#VALUE!", "#NAME?", "#DIV/0!")
@@ -53,7 +54,7 @@ def _load_sheets(data: bytes, source: str, wanted: str | None, budget: SizeBudge
         import_module("defusedxml")  # With it, openpyxl rejects XML entities.
         openpyxl = import_module("openpyxl")
     except ImportError as error:
-        raise ConfigurationError("Excel files require the xlsx extra: install mesh-storage[xlsx]") from error
+        raise ConfigurationError(f"Excel files require {describe_extra('xlsx')}") from error
     try:
         with ZipFile(io.BytesIO(data)) as archive:  # zipfile never unpacks more than a member's declared size.
             budget.spend(source, "xlsx", max(0, sum(member.file_size for member in archive.infolist()) - len(data)))

@@ -34,7 +34,7 @@ with MeshStorage.open({mesh_storage_url!r}) as storage:
         print(error)
 """
     words = python(code)
-    assert "pip install 'mesh-storage[redis]'" in words
+    assert 'pip install "redis>=' in words
     assert "hush" not in words
 
 

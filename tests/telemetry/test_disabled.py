@@ -41,7 +41,7 @@ print({then})
 
 def test_telemetry_without_opentelemetry_names_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    with pytest.raises(ConfigurationError, match=r"pip install 'mesh-storage\[otel\]'"):
+    with pytest.raises(ConfigurationError, match='pip install "opentelemetry-api'):
         Telemetry()
 
 
