@@ -7,6 +7,7 @@ import secrets
 import socket
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from http import HTTPStatus
 from pathlib import Path
 
 from alembic import command
@@ -108,7 +109,8 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
     async def report(_request: Request, error: MeshStorageError) -> Response:
         code = _STATUS.get(type(error), _OUTAGE)
         if code != _OUTAGE:
-            return JSONResponse({"detail": str(error)}, code)
+            logger.info("a request was rejected: %s", error)  # The message may name other clients' keys and ids.
+            return JSONResponse({"detail": HTTPStatus(code).phrase}, code)
         logger.warning("a request failed: %s", error)
         return JSONResponse({"detail": "the service is temporarily unavailable"}, code, {"Retry-After": "1"})
 

@@ -159,13 +159,16 @@ def save_program(block: Block, directory: Path) -> Path:
 
 
 ASKING = """
+import logging
 from fastapi.testclient import TestClient
 from web import app, storage
 
+logging.basicConfig(filename="web.log")
 ask = TestClient(app).get
 print(ask("/nodes?search=3").text)
 print([each["name"] for each in ask("/nodes", params={"after": ask("/nodes?limit=2").json()["next"]}).json()["nodes"]])
 print(ask("/nodes?after=nonsense").status_code, ask("/nodes?limit=0").status_code)
+assert ask("/nodes?limit=0").text == ""
 storage.close()
 print(ask("/nodes").status_code)
 """
@@ -185,6 +188,7 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
         status, said = run("python", "-W", "ignore", "-c", ASKING, cwd=tmp_path)
     found, *others = said.splitlines()
     assert (status, others) == (0, ["['gw-3']", "422 422", "503"])
+    assert "limit" in (tmp_path / "web.log").read_text()
     assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
 
 

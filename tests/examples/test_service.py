@@ -183,9 +183,12 @@ def test_example_service_rejects_invalid_requests_with_correct_http_status(servi
     service.message("m1", a, b)
     joining = {"mesh": "north", "join_key": KEY, "name": "c", "ip_address": "10.0.0.2"}
     service.send("POST", "/nodes", {**joining, "join_key": "a guess"}, 403)
-    service.send("POST", "/nodes", {**joining, "mesh": "nowhere"}, 404)
+    assert service.send("POST", "/nodes", {**joining, "mesh": "nowhere"}, 404) == {"detail": "Not Found"}
     service.send("POST", "/meshes", {"name": "north", "join_key": KEY}, 409)
-    service.send("POST", "/messages", {"id": "m1", "from_node": a, "to_node": b, "text": "something else"}, 409)
+    conflict = service.send(
+        "POST", "/messages", {"id": "m1", "from_node": a, "to_node": b, "text": "something else"}, 409
+    )
+    assert conflict == {"detail": "Conflict"}
     service.send("PUT", f"/nodes/{a}/state", "no object", 422)
     service.send("PUT", "/links", {"source": a, "target": b, "latency_ms": "1e400"}, 422)
 
