@@ -25,7 +25,8 @@ theme:
 hooks: [tools/site_hooks.py]
 nav:
   - Getting started:
-      - Overview: index.md
+      - README.md
+      - Overview: overview.md
       - installation.md
       - guide.md
       - troubleshooting.md
@@ -39,7 +40,6 @@ nav:
       - Messages and tasks:
           - delivery.md
           - long-polling.md
-          - dead-letters.md
           - tasks.md
           - leases.md
           - watching.md
@@ -49,10 +49,8 @@ nav:
           - recipes.md
           - tenants.md
           - asyncio.md
-          - sql.md
           - testing.md
           - listeners.md
-          - ecosystem.md
   - How to operate:
       - Deployment:
           - deploying.md
@@ -60,7 +58,6 @@ nav:
           - roles.md
           - hosted.md
           - rolling.md
-          - older-databases.md
           - migrating-from-go.md
           - bundled-server.md
       - Data:
@@ -79,8 +76,6 @@ nav:
       - delivery-guarantees.md
       - model-guarantees.md
       - schema.md
-      - tables.md
-      - versions.md
       - performance.md
       - scaling.md
       - queue-comparison.md
@@ -112,7 +107,6 @@ nav:
           - errors.md
           - settings.md
           - logging.md
-          - citus-shards.md
           - glossary.md
   - Project:
       - CHANGELOG.md

@@ -26,7 +26,17 @@ _Results = TypeVar("_Results")
 RESULTS = Path(__file__).with_name("results.json")
 PAGE = Path(__file__).parents[1] / "docs" / "performance.md"
 _NOT_MEASURED = "n/a"
-_NOT_IN_CALLS_TABLE = ("direct:", "import ", "application model:", "fallback:", "queue:")
+_CALLS = (
+    ("store one message", "psycopg"),
+    ("store one message", "SQLAlchemy ORM"),
+    ("get one message", "psycopg"),
+    ("get one message", "SQLAlchemy ORM"),
+    ("async: store one message", "psycopg, asyncio"),
+    ("store 10,000 messages by 1,000", "psycopg, arrays"),
+    ("compare and set one state, 8 threads", "psycopg, 8 threads"),
+    ("add 10,000 nodes and 50,000 routes", "psycopg, COPY"),
+)
+"""The workload and baseline of each row of the table "calls": the most common calls, and then clear losses."""
 _MODEL_CALLS = {
     "get": ("get", "get"),
     "add": ("add", "add"),
@@ -122,6 +132,7 @@ def _direct_calls(report: Report) -> str:
 
 
 def _calls(report: Report) -> str:
+    comparisons = [report.comparison(workload, baseline) for workload, baseline in _CALLS]
     rows = [
         [
             each.workload,
@@ -130,11 +141,10 @@ def _calls(report: Report) -> str:
             f"{each.cpu_ratio:.2f}",
             _throughput(each),
         ]
-        for each in report.comparisons
-        if not each.workload.startswith(_NOT_IN_CALLS_TABLE)
+        for each in comparisons
     ]
     head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio"]
-    return markdown.table(head, _required(rows, "calls in a unit of work"), text_columns=2)
+    return markdown.table(head, rows, text_columns=2)
 
 
 def _startup(report: Report) -> str:

@@ -1,4 +1,4 @@
-"""Hooks for the site that `make docs` builds. They make the README the home page and rewrite relative links."""
+"""Hooks for the site that `make docs` builds. They add the top-level documents and rewrite relative links."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parent.parent
 
 def on_files(files: Files, config: ProperDocsConfig) -> Files:
     """Add the README, the changelog, the security policy, and the example files that the documentation links to."""
-    files.append(File.generated(config, "index.md", abs_src_path=str(ROOT / "README.md")))
+    files.append(File.generated(config, "overview.md", abs_src_path=str(ROOT / "README.md")))
     documents = "".join(path.read_text(encoding="utf-8") for path in sorted((ROOT / "docs").rglob("*.md")))
     for path in sorted({"CHANGELOG.md", "SECURITY.md", *re.findall(r"\]\((?:\.\./)+(examples/[^)]+)\)", documents)}):
         files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
@@ -24,7 +24,7 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     """Remove the test directives that follow a code block's language, and adapt relative links to the site layout."""
     markdown = re.sub(r"^(```\w+) [^\n]*$", r"\1", markdown, flags=re.MULTILINE)
     return (
-        re.sub(r"\]\(\.\./(?=(\.\./)?(examples/|CHANGELOG))", "](", markdown)
+        re.sub(r"\]\(\.\./(?=(\.\./)?(examples/|CHANGELOG|SECURITY))", "](", markdown)
         .replace("](docs/", "](")
-        .replace("](../README.md", "](index.md")
+        .replace("](../README.md", "](overview.md")
     )

@@ -1,4 +1,4 @@
-"""Run each call in docs/citus-shards.md, and ask the workers whether it contacted them."""
+"""Run each call under "Shards per call" in docs/citus.md, and ask the workers whether it contacted them."""
 
 import re
 from collections.abc import Iterator
@@ -16,8 +16,8 @@ CONTACTED = "SELECT 1 FROM pg_stat_activity WHERE usename = %s AND query_start >
 
 
 def read_calls(heading):
-    section = (ROOT / "docs/citus-shards.md").read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
-    return [call for line in section.splitlines() if line.startswith("|") for call in re.findall("`(.+?)`", line)]
+    section = (ROOT / "docs/citus.md").read_text().split(f"\n### {heading}\n")[1].partition("\n#")[0]
+    return re.findall("`(.+?)`", section[section.index("\n- ") :])
 
 
 ONE = read_calls("One worker")
