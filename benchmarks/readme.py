@@ -50,9 +50,9 @@ def _format_figures(report: Report, fleets: Sequence[Result]) -> str:
             f"{orm_read.cpu_baseline:.0f} µs with SQLAlchemy's ORM, {plain_read.cpu_baseline:.0f} µs with psycopg",
         ],
         [
-            "The fleet of one process with tokens, metrics and Sentry on, without HTTP",
+            "The largest tested fleet that one process held with tokens, metrics and Sentry on, without HTTP",
             f"**{_format_capacity(fleets, 'mesh_storage + tokens + metrics + sentry')}**",
-            f"{_format_capacity(fleets, 'psycopg pool')} with a psycopg pool and none of those features",
+            f"{_format_capacity(fleets, 'psycopg pool')} with a psycopg pool, without those features",
         ],
     ]
     return markdown.table(["Measurement", "mesh_storage", "Baseline"], rows, text_columns=3)
