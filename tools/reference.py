@@ -12,6 +12,7 @@ import re
 import sys
 import textwrap
 import typing
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from types import NoneType
@@ -30,6 +31,37 @@ from mesh_storage.tables import validation
 
 ROOT = Path(__file__).parent.parent
 GENERATED = re.compile(r"(<!-- generated from the code by make generate -->\n).*?(<!-- end -->)", re.DOTALL)
+ATTRIBUTE_HEAD = ("| attribute | type | column | default | limits | meaning |", "| --- | --- | --- | --- | --- | --- |")
+EVENT_MEANINGS = {
+    "backup": "A backup was written. Warns if it omits tables, is unverified or could not be synced.",
+    "cache": "The cache cannot reach Redis or the database.",
+    "citus_direct": "Calls use the coordinator instead of a worker.",
+    "close": "The storage was closed.",
+    "connection_lost": "A connection was lost.",
+    "consume": "A delivery failed or was lost, or an outage began or ended.",
+    "create": "No URL is set, so the default database is created.",
+    "deploy": "Migrations run. Warns if no URL is set or the revision is unreadable.",
+    "distribute": "A step of the distribution runs.",
+    "downgrade": "Tables are dropped with their privileges.",
+    "gauges_omitted": "A gauge's rows are hidden from the role.",
+    "grant": "Privileges were granted. Warns of excess, missing or revoked ones.",
+    "lease": "A lease was acquired or released. Warns if it is lost, unreleased or another tenant's.",
+    "listener_failed": "A `reset` or `checkin` listener raised.",
+    "open": "The storage was opened.",
+    "options": "Transaction pooling ignores libpq's session options.",
+    "position": "A commit's WAL position is unknown.",
+    "private_polls": "Some [long polls](tenants.md#long-polls) cannot share a query.",
+    "repair": "The database was repaired.",
+    "replica": "A read fell back to the primary.",
+    "restore": "A backup was restored. Warns of everything that differs from the backup.",
+    "retry": "A transaction or a lock is retried.",
+    "rollback": "Only `session.commit()` was called, so nothing was stored.",
+    "settings": "Unknown variables were ignored.",
+    "sharing_disabled": "A listener [turned batching off](listeners.md#listeners-and-batching).",
+    "slow_unit_of_work": "A unit of work was slow.",
+    "task": "A run failed or stalled, or an outage began or ended.",
+    "watch": "An outage began or ended.",
+}
 
 
 def models() -> list[type[Base]]:
@@ -45,25 +77,44 @@ def models() -> list[type[Base]]:
 # Attributes
 
 
-def attributes(model: type[Base]) -> str:
-    """Return the Markdown for a model: a table of its attributes and a list of its relationships."""
+def attribute_rows(model: type[Base]) -> dict[str, str]:
+    """Return a row of a Markdown table for each of the model's attributes."""
     hints = typing.get_type_hints(model)
     descriptions = docstrings(model)
+    rows = {}
+    for name, column in zip(attribute_names(model), table_of(model).columns, strict=True):
+        (hint,) = typing.get_args(hints[name])
+        column_type = type_of(column).replace("timestamp with time zone", "timestamptz")
+        # Document the version's type as `int`. The version is None only until the object is first written.
+        kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
+        column_text = f"`{column.name}` {column_type}"
+        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limits(column), descriptions[name]]
+        rows[public_name(name)] = f"| {' | '.join(cells)} |"
+    return rows
+
+
+def format_models(found: list[type[Base]]) -> str:
+    """Return the Markdown for all models. An attribute that is identical in several models is described once."""
+    counts = Counter(row for model in found for row in attribute_rows(model).values())
+    common = [row for row, count in counts.items() if count > 1]
+    common_section = "\n".join(["### Common attributes", "", *ATTRIBUTE_HEAD, *common])
+    return "\n\n".join([common_section, *(format_model(model, common) for model in found)])
+
+
+def format_model(model: type[Base], common: list[str]) -> str:
+    """Return the Markdown for a model: a table of its attributes and a list of its relationships."""
+    descriptions = docstrings(model)
+    rows = attribute_rows(model)
+    common_names = ", ".join(f"`{name}`" for name, row in rows.items() if row in common)
     lines = [
         f"### {model.__name__}",
         "",
         f"{inspect.getdoc(model)} Table `{table_of(model).name}`.",
+        f"[Common attributes](#common-attributes): {common_names}.",
         "",
-        "| attribute | type | column | default | limits | meaning and unit |",
-        "| --- | --- | --- | --- | --- | --- |",
+        *ATTRIBUTE_HEAD,
+        *(row for row in rows.values() if row not in common),
     ]
-    for name, column in zip(attribute_names(model), table_of(model).columns, strict=True):
-        (hint,) = typing.get_args(hints[name])
-        column_text = f"`{column.name}` {type_of(column)}"
-        # Document the version's type as `int`. The version is None only until the object is first written.
-        kind = "`int`" if column is model.__mapper__.version_id_col else type_name(hint)
-        cells = [f"`{public_name(name)}`", kind, column_text, default(column), limits(column), descriptions[name]]
-        lines.append(f"| {' | '.join(cells)} |")
     relationships = model.__mapper__.relationships.items()
     if relationships:
         lines += ["", "Relationships:", ""]
@@ -151,7 +202,6 @@ class Event(NamedTuple):
 
     name: str
     level: str
-    message: str
     fields: tuple[str, ...]
 
 
@@ -175,18 +225,22 @@ def events(package: Path) -> set[Event]:
                     if key
                 }
                 name = ast.literal_eval(fields.pop("event"))
-                message = ast.literal_eval(call.args[0])
-                found.add(Event(name, call.func.attr.upper(), message, tuple(fields)))
+                found.add(Event(name, call.func.attr.upper(), tuple(fields)))
     return found
 
 
 def event_table(found: set[Event]) -> str:
     """Return a Markdown table of the log events."""
-    rows = [
-        f"| `{each.name}` | {each.level} | {each.message} | {' '.join(f'`{field}`' for field in each.fields)} |"
-        for each in sorted(found)
-    ]
-    return "\n".join(["| event | level | message | other fields |", "| --- | --- | --- | --- |", *rows])
+    names = {event.name for event in found}
+    if unmatched := names ^ EVENT_MEANINGS.keys():
+        raise SystemExit(f"add or remove these log events in EVENT_MEANINGS: {', '.join(sorted(unmatched))}")
+    rows = []
+    for name in sorted(names):
+        calls = [event for event in found if event.name == name]
+        levels = sorted({call.level for call in calls})
+        fields = sorted({f"`{field}`" for call in calls for field in call.fields})
+        rows.append(f"| `{name}` | {', '.join(levels)} | {EVENT_MEANINGS[name]} | {' '.join(fields)} |")
+    return "\n".join(["| event | level | meaning | possible fields |", "| --- | --- | --- | --- |", *rows])
 
 
 # Documents
@@ -196,7 +250,7 @@ def outdated(docs: Path) -> dict[Path, str]:
     """Return the documentation files that are out of date, each with its correct contents."""
     found = models()
     sections = {
-        docs / "models.md": "\n\n".join(map(attributes, found)),
+        docs / "models.md": format_models(found),
         docs / "logging.md": event_table(events(ROOT / "mesh_storage")),
     }
     wanted = {docs / "schema.svg": draw([table_of(model) for model in found])}

@@ -293,9 +293,12 @@ def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> No
 
 def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
     assert len(MODELS) == 9
+    common = {cells[0]: cells for cells in rows(section("models.md", "Common attributes"))}
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():
-            cells = rows(section("models.md", name))
+            text = section("models.md", name)
+            common_names = re.findall(r"`\w+`", text.partition("(#common-attributes):")[2].partition(".")[0])
+            cells = [*rows(text), *(common[attribute] for attribute in common_names)]
             written = {column.split("`")[1] for _, _, column, _, limits, _ in cells if re.search(r"`[^`]* ", limits)}
             table = table_of(model).name
             checks = "SELECT conname FROM pg_constraint WHERE contype = 'c' AND conrelid = to_regclass(%s)"
