@@ -1,4 +1,4 @@
-"""Integration tests with real third-party tools. See docs/ecosystem.md for their setup."""
+"""Integration tests with real third-party tools. See docs/listeners.md for their setup."""
 
 from __future__ import annotations
 
