@@ -25,7 +25,7 @@ def test_readme_figures_match_recorded_results(tmp_path: Path) -> None:
     assert page.read_text(encoding="utf-8") == TEXT, "run python -m benchmarks.readme"
 
 
-@pytest.mark.parametrize(("report", "message"), [(Report(), "no result for direct"), (Report(quick=True), "^2$")])
+@pytest.mark.parametrize(("report", "message"), [(Report(), "there is no result"), (Report(quick=True), "^2$")])
 def test_readme_command_rejects_incomplete_and_quick_runs(report: Report, message: str, tmp_path: Path) -> None:
     page = Path(shutil.copy(readme.README, tmp_path))
     results = tmp_path / "results.json"
