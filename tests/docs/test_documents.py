@@ -159,13 +159,16 @@ def save_program(block: Block, directory: Path) -> Path:
 
 
 ASKING = """
+import logging
 from fastapi.testclient import TestClient
 from web import app, storage
 
+logging.basicConfig(filename="web.log")
 ask = TestClient(app).get
 print(ask("/nodes?search=3").text)
 print([each["name"] for each in ask("/nodes", params={"after": ask("/nodes?limit=2").json()["next"]}).json()["nodes"]])
 print(ask("/nodes?after=nonsense").status_code, ask("/nodes?limit=0").status_code)
+assert ask("/nodes?limit=0").text == ""
 storage.close()
 print(ask("/nodes").status_code)
 """
@@ -185,6 +188,7 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
         status, said = run("python", "-W", "ignore", "-c", ASKING, cwd=tmp_path)
     found, *others = said.splitlines()
     assert (status, others) == (0, ["['gw-3']", "422 422", "503"])
+    assert "limit" in (tmp_path / "web.log").read_text()
     assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
 
 
@@ -289,9 +293,12 @@ def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> No
 
 def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
     assert len(MODELS) == 9
+    common = {cells[0]: cells for cells in rows(section("models.md", "Common attributes"))}
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():
-            cells = rows(section("models.md", name))
+            text = section("models.md", name)
+            common_names = re.findall(r"`\w+`", text.partition("(#common-attributes):")[2].partition(".")[0])
+            cells = [*rows(text), *(common[attribute] for attribute in common_names)]
             written = {column.split("`")[1] for _, _, column, _, limits, _ in cells if re.search(r"`[^`]* ", limits)}
             table = table_of(model).name
             checks = "SELECT conname FROM pg_constraint WHERE contype = 'c' AND conrelid = to_regclass(%s)"
