@@ -130,7 +130,6 @@ def prose(thing: object) -> str:
     text = re.sub(r"\n {8}", " ", text)
     text = re.sub(r"^ {4}([\w, .]+): ", lambda item: f"- `{item[1].replace(', ', '`, `')}`: ", text, flags=re.MULTILINE)
     text = text.replace("Args:\n", "Parameters:\n\n").replace("Raises:\n", "Errors:\n\n")
-    text = text.replace("docs/tables.md", "docs/schema.md")  # The docstring of `stale` uses the former name.
     text = re.sub(r"\bdocs/([\w-]+\.md)", r"[\1](../\1)", text)
     return "\n".join(
         textwrap.fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in text.splitlines()

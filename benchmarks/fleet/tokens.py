@@ -1,4 +1,4 @@
-"""The token recipe of docs/recipes.md. Only service processes import it, because it adds a table to `Base`."""
+"""The tokens of docs/long-polling.md. Only service processes import it, because it adds a table to `Base`."""
 
 from __future__ import annotations
 

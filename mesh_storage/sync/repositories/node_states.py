@@ -33,8 +33,8 @@ class NodeStateRepository(EntryRepository[NodeState]):
         """Store the state of a node, replacing any existing state.
 
         Args:
-            node_id: The node's id, or its name (which messages use as the address). Any other string of 1 to 255
-                characters is accepted, but that state belongs to no node.
+            node_id: The node's id or its name. Prefer the id, here and for messages, because a message to the name
+                never reaches the id. Any other string of 1 to 255 characters is accepted, but belongs to no node.
             state: Any JSON value.
         """
         return self._put(node_id, state)
@@ -94,7 +94,7 @@ class NodeStateRepository(EntryRepository[NodeState]):
         """Return the states that have not been updated for longer than `older_than`, oldest first.
 
         Ages are measured by the database clock. The query scans the whole table, which is small compared to the
-        messages table. See the note on heartbeats in docs/tables.md.
+        messages table. See the note on heartbeats in docs/schema.md.
 
         Args:
             older_than: The minimum time since the last update, at most 1,000 years.
