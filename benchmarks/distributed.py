@@ -11,20 +11,21 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 import psycopg
 
 from benchmarks.fleet.server import LocalServers, create_database, start_citus
 from benchmarks.harness import markdown
+from benchmarks.harness.releases import extract_release
 from benchmarks.harness.samples import NODE_STATE
 from benchmarks.workloads.distributed_client import NODES, OPERATIONS
 from mesh_storage import MeshStorage, schema
+from tools.archives import ROOT, MissingCommitError
 from tools.citus_cluster import ClusterError
 
-ROOT = Path(__file__).resolve().parents[1]
 CURRENT = "this tree"
 
 Costs = dict[str, dict[str, list[float]]]
@@ -80,12 +81,6 @@ def _format_ratio(cost: float, reference: float) -> str:
     return f"{cost / reference:.3f}" if reference else "not measured"
 
 
-def _extract(revision: str, directory: Path) -> Path:
-    archive = subprocess.check_output(["git", "archive", "--", revision, "mesh_storage", "alembic"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
-    return directory
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the measurements and print the results as a Markdown table."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.distributed", description=__doc__)
@@ -98,8 +93,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if not 1 <= given.tasks <= len(NODES) or given.workers < 0 or given.seconds <= 0:
         parser.error(f"--tasks must be from 1 to {len(NODES):,}, --workers at least 0, and --seconds positive")
     by_workers = {}
-    with tempfile.TemporaryDirectory(prefix="release-") as name:
-        previous = {given.against: _extract(given.against, Path(name).resolve())} if given.against else {}
+    with ExitStack() as stack:
+        previous = {given.against: stack.enter_context(extract_release(given.against))} if given.against else {}
         for workers in sorted({0, given.workers}):
             with start_citus(workers) as servers:
                 by_workers[workers] = measure(servers, {**previous, CURRENT: ROOT}, given.tasks, given.seconds)
@@ -109,5 +104,5 @@ def main(arguments: Sequence[str] | None = None) -> None:
 if __name__ == "__main__":
     try:
         main()
-    except ClusterError as error:
+    except (ClusterError, MissingCommitError) as error:
         sys.exit(str(error))

@@ -1,4 +1,4 @@
-"""Extract tar archives safely on every supported Python.
+"""Extract tar archives and earlier releases safely on every supported Python.
 
 The `filter` argument of `TarFile.extractall` needs Python 3.11.4, and Debian 12 has Python 3.11.2.
 """
@@ -7,8 +7,18 @@ from __future__ import annotations
 
 import shutil
 import stat
+import subprocess
 import tarfile
+from io import BytesIO
 from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+RELEASES = {"0.1.0": ("8f5c98c", "0028"), "0.2.0": ("0b23817", "0030"), "0.3.0": ("3ab972c", "0034")}
+"""The commit and head revision of each earlier release, oldest first."""
+
+
+class MissingCommitError(Exception):
+    """A commit cannot be read from Git history."""
 
 
 def extract(archive: tarfile.TarFile, directory: Path) -> None:
@@ -33,3 +43,22 @@ def extract(archive: tarfile.TarFile, directory: Path) -> None:
             shutil.copyfileobj(source, file)
         if member.mode & stat.S_IXUSR:
             target.chmod(target.stat().st_mode | stat.S_IXUSR)
+
+
+def extract_commit(commit: str, directory: Path, *paths: str) -> None:
+    """Extract the given paths of a commit of this repository, or else all of its files.
+
+    Raises:
+        MissingCommitError: Git is not installed, or the checkout does not have the commit.
+    """
+    try:
+        git = subprocess.run(["git", "archive", "--", commit, *paths], cwd=ROOT, capture_output=True, check=False)
+    except FileNotFoundError:
+        raise MissingCommitError(f"commit {commit} cannot be extracted without Git: install it") from None
+    if git.returncode:
+        raise MissingCommitError(
+            f"commit {commit} is not in this checkout ({git.stderr.decode().strip()}): "
+            "use a Git clone, and run git fetch --unshallow if it is shallow"
+        )
+    with tarfile.open(fileobj=BytesIO(git.stdout)) as archive:
+        extract(archive, directory)

@@ -1,6 +1,6 @@
 """Create sample data from a release, so that tests can check that later releases can read it.
 
-python tools/samples.py REVISION
+python -m tools.samples REVISION
 
 REVISION is a Git revision of this repository. Its code fills a database on the bundled PostgreSQL 16, whose dumps every
 supported PostgreSQL version can load. The samples are written to tests/stored, in one directory per schema revision:
@@ -19,14 +19,11 @@ import sys
 import tarfile
 import tempfile
 from contextlib import closing
-from io import BytesIO
 from pathlib import Path
 
-from archives import extract
-
 from mesh_storage.embedded.server import EmbeddedServer, programs
+from tools.archives import ROOT, extract_commit
 
-ROOT = Path(__file__).parent.parent
 STORED = ROOT / "tests" / "stored"
 VERSION = "16"
 MOST_BYTES = 500_000
@@ -34,13 +31,11 @@ MOST_BYTES = 500_000
 
 def make(revision: str) -> Path:
     """Create the samples for a Git revision, and return their directory."""
-    archived = subprocess.run(["git", "archive", revision], cwd=ROOT, check=True, capture_output=True).stdout
     with tempfile.TemporaryDirectory() as temporary, closing(EmbeddedServer.temporary(version=VERSION)) as server:
         release = Path(temporary, "release")
         made = Path(temporary, "made")
         made.mkdir()
-        with tarfile.open(fileobj=BytesIO(archived)) as archive:
-            extract(archive, release)
+        extract_commit(revision, release)
         connect = server.connect_arguments
         url = f"postgresql://{connect['user']}@/postgres?host={connect['host']}"
         environment = {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tarfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,10 +13,8 @@ import pytest
 
 from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
-from tools.archives import extract
+from tools.archives import RELEASES, MissingCommitError, extract_commit
 
-RELEASES = {"0.1.0": ("8f5c98c", "0028"), "0.2.0": ("0b23817", "0030"), "0.3.0": ("3ab972c", "0034")}
-"""The commit and head revision of each earlier release, oldest first."""
 COMMIT, HEAD = [*RELEASES.values()][-1]
 PROGRAMS = Path(__file__).parent / "programs"
 
@@ -70,16 +67,12 @@ def head(version: str) -> str:
 
 def taken(commit: str, path: Path) -> Release:
     """Extract a release from Git history into an empty directory."""
-    archive = path.with_suffix(".tar")
-    taken = subprocess.run(
-        ["git", "archive", f"--output={archive}", commit], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-    if taken.returncode:
+    try:
+        extract_commit(commit, path)
+    except MissingCommitError as error:
         # Hosted CI makes shallow clones by default, where skipping would silently disable these tests.
         stop = pytest.fail if os.environ.get("CI") else pytest.skip
-        stop(f"commit {commit} is not in this checkout; run git fetch --unshallow ({taken.stderr.strip()})")
-    with tarfile.open(archive) as files:
-        extract(files, path)
+        stop(str(error))
     return Release(path)
 
 
