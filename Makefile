@@ -126,7 +126,7 @@ generate: install ## Regenerate mesh_storage/sync from mesh_storage/aio, and the
 
 sync: generate ## Alias for generate
 
-bench: install ## Run the benchmarks, with plain psycopg as the baseline
+bench: install ## Compare with the previous release and with plain psycopg, and fail on a regression
 	$(BIN)/python -m benchmarks $(ARGS)
 
 FLEET := $(BIN)/python -m benchmarks.fleet --json benchmarks/fleet.json
@@ -139,6 +139,7 @@ bench-release: install ## Measure the manual's single-server figures and update 
 	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 6000
 	$(FLEET) --page docs/scaling.md
 	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
+	$(BIN)/python -m benchmarks.readme
 
 bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release
 	rm -f benchmarks/fleet.json

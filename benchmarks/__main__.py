@@ -14,7 +14,10 @@ from pathlib import Path
 from benchmarks.harness import charts
 from benchmarks.harness.comparison import Workload, compare
 from benchmarks.harness.database import durable_database
+from benchmarks.harness.regression import UnsupportedWorkloadError, compare_sides, start_sides
+from benchmarks.harness.releases import PREVIOUS, extract_release
 from benchmarks.harness.report import Report
+from benchmarks.page import RESULTS
 from benchmarks.workloads import (
     bulk,
     caching,
@@ -34,16 +37,51 @@ from benchmarks.workloads import (
     watching,
 )
 from benchmarks.workloads.limits import MEASUREMENTS
+from tools.archives import MissingCommitError
 
 ROWS = 200_000
 QUICK_ROWS = 2_000
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the benchmarks selected by the arguments. Exit with status 1 if any benchmark failed."""
-    given = _parser().parse_args(arguments)
+    """Run the benchmarks selected by the arguments. Exit with status 1 if any benchmark failed or regressed."""
+    parser = _parser()
+    given = parser.parse_args(arguments)
+    if given.against is None:
+        given.against = "" if given.quick and not given.regressions_only else PREVIOUS
     rounds = given.rounds or (1 if given.quick else 7)
-    workloads = [one for one in _workloads() if given.only in one.name]
+    workloads = {workload: module for workload, module in _find_workloads().items() if given.only in workload.name}
+    if given.regressions_only and not (given.against and workloads):
+        parser.error("--regressions-only has nothing to compare: check --against and --only")
+    recorded = Report.from_json(RESULTS.read_text(encoding="utf-8"))  # Read it before --json replaces it.
+    report = Report(quick=given.quick, against=given.against)
+    if given.against and workloads:
+        try:
+            _compare_with_release(given, report, workloads, rounds)
+        except MissingCommitError as error:
+            parser.error(f"{error}, or skip the comparison with --against ''")
+    if not given.regressions_only:
+        _compare_with_baselines(given, report, list(workloads), rounds)
+        if not given.quick:
+            print("", *report.find_new_misses(recorded) or ["No target is newly missed."], sep="\n")
+    if problems := report.find_problems():
+        sys.exit("\n".join(problems))
+
+
+def _compare_with_release(
+    given: argparse.Namespace, report: Report, workloads: dict[Workload, str], rounds: int
+) -> None:
+    with extract_release(given.against) as release, start_sides(release, QUICK_ROWS if given.quick else ROWS) as sides:
+        for workload, module in workloads.items():
+            with _step(report, given.json, f"{workload.name}, against {given.against}"):
+                try:
+                    report.changes[workload.name] = compare_sides(sides, module, workload, rounds, quick=given.quick)
+                except UnsupportedWorkloadError as error:
+                    report.unsupported[workload.name] = str(error).replace(str(release), given.against)
+    print(f"{report.format_changes()}\n", flush=True)
+
+
+def _compare_with_baselines(given: argparse.Namespace, report: Report, workloads: list[Workload], rounds: int) -> None:
     parts = {
         **MEASUREMENTS,
         **long_polls.MEASUREMENTS,
@@ -54,7 +92,6 @@ def main(arguments: list[str] | None = None) -> None:
     }
     parts |= {**watched_tables.MEASUREMENTS, **raft.MEASUREMENTS, **listeners.MEASUREMENTS}
     measurements = {name: measurement for name, measurement in parts.items() if given.only in name}
-    report = Report(quick=given.quick)
     step = partial(_step, report, given.json)
     with durable_database() as database:
         if workloads or measurements:
@@ -76,8 +113,6 @@ def main(arguments: list[str] | None = None) -> None:
             print(f"\n{nodes.table(report.node_listings)}")
     if given.picture is not None and report.growth:
         given.picture.write_text(charts.draw(report.growth))
-    if report.failures:
-        sys.exit(f"failed benchmarks: {'; '.join(report.failures)}")
 
 
 @contextmanager
@@ -100,34 +135,34 @@ def _sizes(given: argparse.Namespace) -> list[int]:
     return [*sizes, 10_000_000] if given.large else sizes
 
 
-def _workloads() -> list[Workload]:
+def _find_workloads() -> dict[Workload, str]:
+    """Return the workloads, each with the name of its module."""
     if not direct_calls.WORKLOADS:
         print("skipping the throughput of direct calls: psycopg-pool is not installed")
-    found = [
-        *direct_calls.WORKLOADS,
-        *single.WORKLOADS,
-        *bulk.WORKLOADS,
-        *raft.WORKLOADS,
-        *threads.WORKLOADS,
-        *versions.WORKLOADS,
-        *startup.WORKLOADS,
-    ]
+    modules = [direct_calls, single, bulk, raft, threads, versions, startup]
     try:
         from benchmarks.workloads import aio, application_models
     except ImportError as error:
         print(f"skipping asyncio: {error}")
     else:
-        found += [*aio.WORKLOADS, *application_models.WORKLOADS]
-    return [*found, *delivery.WORKLOADS]  # The delivery workloads run last, because they truncate the messages table.
+        modules += [aio, application_models]
+    modules.append(delivery)  # The delivery workloads run last, because they truncate the messages table.
+    return {workload: module.__name__ for module in modules for workload in module.WORKLOADS}
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks", description="Measure mesh_storage against plain psycopg."
+        prog="python -m benchmarks", description="Measure mesh_storage against its previous release and plain psycopg."
     )
     parser.add_argument(
         "--only", default="", metavar="NAME", help="run only benchmarks whose name contains this, such as 'growth'"
     )
+    parser.add_argument(
+        "--against",
+        metavar="COMMIT",
+        help=f"fail on a regression against this commit; '' to skip (default: {PREVIOUS}, or '' with --quick)",
+    )
+    parser.add_argument("--regressions-only", action="store_true", help="run only the comparison with that commit")
     parser.add_argument("--rounds", type=int, metavar="N", help="rounds per workload (default: 7)")
     parser.add_argument(
         "--rows",

@@ -158,13 +158,14 @@ def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range) -
         # stays enabled during the measurement, so each result includes the implementation's own garbage collection
         # time.
         gc.collect(1 if sums[index].wall else 2)
-        cost = _measure(sides[index], number)
+        cost = measure(sides[index], number)
         sums[index] = Sample(sums[index].cpu + cost.cpu, sums[index].wall + cost.wall)
         benchmark.cleanup()
     return sums
 
 
-def _measure(work: Round, calls: int) -> Sample:
+def measure(work: Round, calls: int) -> Sample:
+    """Return the cost of making the calls."""
     wall = time.perf_counter()
     cpu = time.process_time()
     measured = work(calls)

@@ -16,7 +16,6 @@ from pydantic_core import from_json
 
 from mesh_storage import MeshStorage, schema
 from mesh_storage.embedded.server import EmbeddedServer
-from mesh_storage.postgres.connect.target import Server
 
 MOST_OTHER_ROWS = 1_000_000
 """The maximum number of rows in every table except the message table."""
@@ -65,14 +64,15 @@ class Database:
     def without_triggers(self) -> Generator[MeshStorage]:
         """Open a storage on a second database of the same server, with the triggers on `mesh_state` disabled."""
         connect = {**self.connect_arguments, "dbname": "without_triggers"}
+        address = urlencode({name: connect[name] for name in ("host", "port", "user")}, quote_via=quote)
+        url = f"postgresql:///without_triggers?{address}"
         with self.connection(autocommit=True) as admin:
             admin.execute("CREATE DATABASE without_triggers TEMPLATE template0 ENCODING 'UTF8'")
             try:
-                schema.upgrade_server(Server(connect))
+                schema.upgrade(url)
                 with psycopg.connect(**connect) as connection:
                     connection.execute("ALTER TABLE mesh_state DISABLE TRIGGER USER")
-                address = urlencode({name: connect[name] for name in ("host", "port", "user")}, quote_via=quote)
-                with MeshStorage.open(f"postgresql:///without_triggers?{address}") as storage:
+                with MeshStorage.open(url) as storage:
                     yield storage
             finally:
                 admin.execute("DROP DATABASE without_triggers WITH (FORCE)")

@@ -16,6 +16,7 @@ from pydantic import Field, TypeAdapter
 from benchmarks.harness import markdown
 from benchmarks.harness.comparison import Comparison
 from benchmarks.harness.measurement import Measurement
+from benchmarks.harness.regression import THRESHOLD, Change
 from benchmarks.workloads.growth import LIMIT, Point
 from benchmarks.workloads.nodes import Listings
 from mesh_storage import __version__
@@ -51,6 +52,55 @@ class Report:
     node_listings: Listings = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
     """The names of the benchmarks that raised an exception."""
+    against: str = ""
+    """The commit with which `changes` compares this tree."""
+    changes: dict[str, Change] = field(default_factory=dict)
+    unsupported: dict[str, str] = field(default_factory=dict)
+    """The error of each workload that the commit cannot run."""
+
+    def find_problems(self) -> list[str]:
+        """Return the reasons for which the run fails."""
+        problems = [
+            f"regression against {self.against}: {name}"
+            for name, change in self.changes.items()
+            if change.verdict == "REGRESSION"
+        ]
+        if self.unsupported and not self.changes:
+            problems.append(f"{self.against} ran none of the workloads: pass another commit or '' as --against")
+        if self.failures:
+            problems.append(f"failed benchmarks: {'; '.join(self.failures)}")
+        return problems
+
+    def format_changes(self) -> str:
+        """Format the comparison with the earlier release as a table."""
+        rows = [
+            (name, f"{change.cpu_ratio:.2f}", f"{change.wall_ratio:.2f}", str(change.rounds), change.verdict)
+            for name, change in self.changes.items()
+        ]
+        lines = [_table((f"cost against {self.against}, limit {THRESHOLD}", "CPU x", "elapsed x", "rounds", ""), rows)]
+        lines += (f"{self.against} cannot run {name}: {error}" for name, error in self.unsupported.items())
+        return "\n".join(lines)
+
+    def find_new_misses(self, recorded: Report) -> list[str]:
+        """Describe each missed target that the recorded run met, or missed by clearly less."""
+        known = recorded._find_misses()
+        return [
+            f"{'worse' if name in known else 'new'} miss, by a factor of {factor:.2f}: {name}"
+            for name, factor in self._find_misses().items()
+            if factor > known.get(name, 0) * THRESHOLD
+        ]
+
+    def _find_misses(self) -> dict[str, float]:
+        """Return the missed targets, each with the factor by which it was missed."""
+        factors = {name: result.value / result.limit for name, result in self.measurements.items() if result.limit}
+        factors |= {f"growth of {point.workload}, {point.rows:,} rows": point.ratio / LIMIT for point in self.growth}
+        for comparison in self.comparisons:
+            name = f"{comparison.workload}, against {comparison.baseline}"
+            if comparison.target.cpu:
+                factors[f"CPU of {name}"] = comparison.cpu_ratio / comparison.target.cpu
+            if comparison.target.throughput:
+                factors[f"throughput of {name}"] = comparison.target.throughput / comparison.throughput_ratio
+        return {name: factor for name, factor in factors.items() if factor > 1}
 
     def comparison(self, workload: str, baseline: str | None = None) -> Comparison:
         """Return a workload's comparison with `baseline`, or with its primary baseline if `baseline` is None."""
@@ -108,6 +158,9 @@ class Report:
             "growth": [asdict(one) | {"limit": LIMIT} for one in self.growth],
             "node_listings": self.node_listings,
             "failures": self.failures,
+            "against": self.against,
+            "changes": {name: asdict(change) for name, change in self.changes.items()},
+            "unsupported": self.unsupported,
         }
         return json.dumps(document, indent=2) + "\n"
 
