@@ -15,6 +15,8 @@ from benchmarks.fleet.client import SERVICES
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import FEATURES, Plan
 from benchmarks.fleet.run import find_largest, run_fleet
+from benchmarks.harness.releases import PREVIOUS
+from tools.archives import MissingCommitError
 from tools.citus_cluster import ClusterError
 
 
@@ -63,6 +65,7 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: in
         http=given.http,
         direct=given.direct and bool(workers),
         rebalance=given.rebalance,
+        roll=given.roll,
     )
     result = run_fleet(plan, given.url)
     print(result.describe(), flush=True)
@@ -81,7 +84,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--features", nargs="+", choices=FEATURES, default=[], help="turn on these features together")
     add("--http", type=int, default=0, metavar="N", help="serve the nodes over HTTP from N uvicorn processes")
     add("--service", nargs="+", choices=SERVICES, default=["library"], help="the services to run (library)")
-    add("--seconds", type=int, help="the duration of a run (60, or 120 for an overload, or 1200 for a soak)")
+    add("--seconds", type=int, help="the duration of a run (60, or 120 for an overload or a roll, or 1200 for a soak)")
     add("--processes", type=int, default=1, help="the number of client processes (%(default)s)")
     add("--key", action="store_true", help="send the commands with an ordering key")
     add("--url", help="create and drop a scratch database on this server, instead of starting a bundled server")
@@ -94,9 +97,16 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
     add("--kill-worker", action="store_true", help="kill a Citus worker for the second third of the run")
     add("--rebalance", action="store_true", help="add a Citus worker, move shards to it, and then kill another worker")
+    add(
+        "--roll",
+        nargs="?",
+        const=PREVIOUS,
+        metavar="COMMIT",
+        help="roll from a release (%(const)s) to this tree and back",
+    )
     given = parser.parse_args(arguments)
     if given.seconds is None:
-        given.seconds = 1200 if given.soak else 120 if given.overload else 60
+        given.seconds = 1200 if given.soak else 120 if given.overload or given.roll else 60
     if min(given.seconds, given.processes, *given.nodes) < 1:
         parser.error("--nodes, --seconds and --processes must be at least 1")
     if given.overload is not None and not 1 <= given.overload < math.inf:
@@ -125,6 +135,8 @@ def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Name
         parser.error("--http runs on one server: omit --workers")
     if "tenants" in given.features and given.url:
         parser.error("the feature tenants creates a role, so it needs its own server: omit --url")
+    if given.roll and (given.http or given.workers or given.json or given.service != ["library"] or not given.nodes):
+        parser.error("--roll needs --nodes, and excludes --http, --workers, --json and --service")
     if given.soak and given.http == 1:
         parser.error("a rolling restart needs a second process: pass --http 2")
 
@@ -148,5 +160,5 @@ def _check_cluster_options(parser: argparse.ArgumentParser, given: argparse.Name
 if __name__ == "__main__":
     try:
         main()
-    except ClusterError as error:
+    except (ClusterError, MissingCommitError) as error:
         sys.exit(str(error))

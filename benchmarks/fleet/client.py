@@ -10,6 +10,7 @@ import random
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from time import monotonic
 from typing import Any
@@ -45,6 +46,17 @@ _ERRORS = (MeshStorageError, psycopg.Error)
 _CONNECT_AT_ONCE = 500
 
 
+@dataclass(frozen=True)
+class Handover:
+    """The state that a process leaves to its replacement."""
+
+    begun: float
+    next_events: dict[float, int]
+    sent: bytearray
+    acknowledged: bytearray
+    sample: Sample
+
+
 class Client:
     """The nodes and the traffic of one process. The coordinator calls the public methods."""
 
@@ -60,6 +72,11 @@ class Client:
         self._acknowledged = bytearray(plan.commands)
         self._sample = Sample()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._loops: list[asyncio.Task[None]] = []
+        self._acknowledging: set[asyncio.Task[None] | None] = set()
+        self._begun = 0.0
+        self._next_events: dict[float, int] = {HEARTBEAT_EVERY_S: index, COMMAND_EVERY_S: index}
+        self.is_retired = False
         handler = logging.StreamHandler()
         handler.addFilter(self._count_log_record)
         logging.getLogger().addHandler(handler)
@@ -73,7 +90,7 @@ class Client:
         nodes = self._nodes[self._index :: self._plan.processes]
         for start in range(0, len(nodes), _CONNECT_AT_ONCE):
             for node in nodes[start : start + _CONNECT_AT_ONCE]:
-                self._spawn(self._poll(node))
+                self._spawn_loop(self._poll(node))
             await asyncio.sleep(0)
             # This call queues behind the new polls, so nodes connect only as fast as the service accepts them.
             for probe in self._probes[: self._plan.http or 1]:
@@ -84,11 +101,30 @@ class Client:
 
     async def start(self, begun: float) -> None:
         """Start the traffic. Heartbeats continue after the last command, so that they overlap with the broadcast."""
-        self._spawn(self._generate(self._send_heartbeat, begun, HEARTBEAT_EVERY_S, sys.maxsize))
-        self._spawn(self._generate(self._send_command, begun, COMMAND_EVERY_S, self._plan.commands))
+        self._begun = begun
+        self._spawn_loop(self._generate(self._send_heartbeat, begun, HEARTBEAT_EVERY_S, sys.maxsize))
+        self._spawn_loop(self._generate(self._send_command, begun, COMMAND_EVERY_S, self._plan.commands))
         if self._index == 0 and not isinstance(self._service, HttpService):  # HTTP processes run their own tasks.
-            self._spawn(self._repeat("mark_lost", self._mark_lost, MARK_LOST_EVERY_S))
-            self._spawn(self._repeat("maintain", self._service.maintain, MAINTAIN_EVERY_S))
+            self._spawn_loop(self._repeat("mark_lost", self._mark_lost, MARK_LOST_EVERY_S))
+            self._spawn_loop(self._repeat("maintain", self._service.maintain, MAINTAIN_EVERY_S))
+
+    async def retire(self) -> Handover:
+        """Cancel the long polls, and finish the heartbeats, sends and acknowledgements that have started."""
+        self.is_retired = True
+        for task in self._loops:
+            if task not in self._acknowledging:
+                task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        return Handover(self._begun, self._next_events, self._sent, self._acknowledged, self._sample)
+
+    async def take_over(self, handover: Handover) -> None:
+        """Continue the traffic and the ledger of a retired process."""
+        self._next_events = handover.next_events
+        self._sent = handover.sent
+        for number, count in enumerate(handover.acknowledged):
+            self._acknowledged[number] += count
+        self._sample = Sample.combine([self._sample, handover.sample])
+        await self.start(handover.begun)
 
     async def broadcast(self) -> None:
         """Start the broadcast, if this is the first process."""
@@ -112,10 +148,14 @@ class Client:
         """Return the calls by worker. The log is empty unless the run kills a worker."""
         return self._service.log if isinstance(self._service, OutageService) else OutageLog()
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._forget)
+        return task
+
+    def _spawn_loop(self, work: Coroutine[None, None, None]) -> None:
+        self._loops.append(self._spawn(work))
 
     def _forget(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -140,14 +180,16 @@ class Client:
 
     async def _poll(self, node: str) -> None:
         wait = self._random.uniform(2, WAIT_S)  # Spread the ends of the long polls.
-        while True:
+        while not self.is_retired:
             try:
                 claims = await self._service.claim(node, wait)
             except _ERRORS as error:
                 self._count_error("claim", error)
             else:
+                self._acknowledging.add(asyncio.current_task())
                 while claims:  # A loop variable would keep the last delivery of every node in memory.
                     await self._acknowledge(node, claims.pop())
+                self._acknowledging.remove(asyncio.current_task())
                 wait = WAIT_S
                 continue
             await self._back_off()
@@ -176,12 +218,13 @@ class Client:
     ) -> None:
         """Start each event when it is due, whether or not the earlier events have finished."""
         now = monotonic()
-        for number in range(self._index, count, self._plan.processes):
+        for number in range(self._next_events[every], count, self._plan.processes):
             due = begun + self._plan.schedule(number, every)
             if due > now:
                 await asyncio.sleep(due - monotonic())
                 now = monotonic()
             self._spawn(event(number, due))
+            self._next_events[every] = number + self._plan.processes
 
     async def _send_heartbeat(self, number: int, due: float) -> None:
         node = self._nodes[number % len(self._nodes)]
@@ -227,11 +270,11 @@ def _choose_service(plan: Plan) -> type[LibraryService | BaselineService]:
 
 
 def serve(pipe: Connection, url: str, ports: Sequence[int], plan: Plan, index: int) -> None:
-    """Run the `Client` methods that arrive on the pipe, until the coordinator ends the process."""
+    """Run the `Client` methods that arrive on the pipe, until the coordinator retires or ends the process."""
 
     async def answer(service: LibraryService | BaselineService | HttpService) -> None:
         client = Client(service, plan, index)
-        while True:
+        while not client.is_retired:
             method, arguments = await asyncio.to_thread(pipe.recv)
             pipe.send(await method(client, *arguments))
 

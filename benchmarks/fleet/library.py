@@ -100,7 +100,9 @@ class LibraryService:
 
 def build_settings(url: str, plan: Plan) -> Settings:
     """Return the default settings, with the plan's path to the Citus workers."""
-    return Settings(url=SecretStr(url), citus_direct=plan.direct)
+    if plan.direct:  # Earlier releases do not have this setting.
+        return Settings(url=SecretStr(url), citus_direct=True)
+    return Settings(url=SecretStr(url))
 
 
 def _address_separately(command_id: str, nodes: list[str], content: bytes) -> list[Message]:

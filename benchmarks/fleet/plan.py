@@ -60,11 +60,13 @@ class Plan:
     """Whether the service connects to the Citus workers."""
     rebalance: bool = False
     """Whether shards move to a new worker before the outage. It requires `kill_worker`."""
+    roll: str | None = None
+    """The commit from which the fleet rolls to this tree, and to which it returns."""
 
     @property
     def is_disturbed(self) -> bool:
         """Whether the run tests the recovery from a fault, instead of measuring the capacity."""
-        return self.soak or self.kill_worker or self.overload_seconds > 0
+        return self.soak or self.kill_worker or self.overload_seconds > 0 or self.roll is not None
 
     @property
     def online(self) -> int:

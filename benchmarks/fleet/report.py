@@ -124,6 +124,8 @@ class Result:
         violations = []
         if self.plan.is_disturbed and (self.unfinished or self.duplicated):
             violations.append("commands were lost, unfinished or acknowledged twice")
+        if self.plan.roll and self.errors:
+            violations.append(f"the rolling upgrade had errors: {self.errors}")
         if damage := self.damage:
             has_spread = damage.errors_on_other_workers and not self.plan.rebalance  # A rebalance involves all workers.
             if has_spread or damage.lost_heartbeats or damage.lost_acknowledgements:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import multiprocessing
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -10,6 +10,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import TypeVar
 
 import psycopg
@@ -32,12 +34,18 @@ from benchmarks.fleet.server import (
     start_server,
 )
 from benchmarks.harness import processes
+from benchmarks.harness.releases import extract_release, start_process
 from mesh_storage import schema
+from tools.archives import ROOT
 
 T = TypeVar("T")
+Step = Callable[[], object]
+
+LATE_ROLL = "the traffic ended before the last step: raise --seconds"
 
 _DRAIN_S = 5
 _BROADCAST_S = 60
+_EXIT_S = 60
 _FIRST_SIZE = 5_000
 _SIZE_STEP = 1_000
 
@@ -45,32 +53,47 @@ _SIZE_STEP = 1_000
 class ClientGroup:
     """The client processes of a run. Each run starts new ones, so that it inherits no memory from an earlier run."""
 
-    def __init__(self, stack: ExitStack, url: str, plan: Plan) -> None:
-        self._pipes: list[Connection] = []
-        self._pids: list[int] = []
+    def __init__(self, stack: ExitStack, url: str, plan: Plan, release: Path) -> None:
+        self._stack = stack
+        self._url = url
+        self._plan = plan
+        self._lock = threading.Lock()  # Another thread replaces the processes.
+        self._retired_cpu = 0.0
         self.http = HttpGroup(stack, url, plan) if plan.http else None
-        ports = self.http.ports if self.http else []
-        context = multiprocessing.get_context("spawn")
-        for index in range(plan.processes):
-            ours, theirs = context.Pipe()
-            self._pipes.append(stack.enter_context(ours))
-            process = context.Process(target=serve, args=(theirs, url, ports, plan, index))
-            with theirs:
-                process.start()
-            stack.callback(process.join)
-            stack.callback(process.kill)  # The database is dropped next, so nothing needs a clean shutdown.
-            self._pids.append(process.pid or 0)
+        self._members = [self._start(index, release) for index in range(plan.processes)]
         if self.http:
             self.http.wait_until_ready()
 
+    @property
+    def _pids(self) -> list[int]:
+        return [process.pid or 0 for process, _ in self._members]
+
+    def _start(self, index: int, release: Path) -> tuple[BaseProcess, Connection]:
+        ports = self.http.ports if self.http else []
+        process, pipe = start_process(release, serve, self._url, ports, self._plan, index)
+        self._stack.enter_context(pipe)
+        self._stack.callback(process.join)
+        self._stack.callback(process.kill)  # The database is dropped next, so nothing needs a clean shutdown.
+        return process, pipe
+
     def call(self, method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
         """Run a method of `Client` in all processes concurrently."""
-        try:
-            for pipe in self._pipes:
-                pipe.send((method, arguments))
-            return [pipe.recv() for pipe in self._pipes]
-        except (EOFError, ConnectionError):
-            raise RuntimeError("a client process has exited: see its traceback above") from None
+        with self._lock:
+            return _call([pipe for _, pipe in self._members], method, *arguments)
+
+    def replace(self, index: int, release: Path) -> None:
+        """Replace a process. Until the new one is ready, both compete for the commands of the same nodes."""
+        old_process, old_pipe = self._members[index]
+        process, pipe = self._start(index, release)
+        _call([pipe], Client.connect)
+        with self._lock:
+            self._retired_cpu += processes.cpu(old_process.pid or 0)
+            (handover,) = _call([old_pipe], Client.retire)
+            _call([pipe], Client.take_over, handover)
+            self._members[index] = process, pipe
+        old_process.join(_EXIT_S)
+        if old_process.exitcode != 0:
+            raise RuntimeError(f"a client process did not stop cleanly: exit code {old_process.exitcode}")
 
     def take_sample(self, *, after: float) -> Sample:
         """Wait for `after` seconds, and return the measurements since the previous sample."""
@@ -89,12 +112,22 @@ class ClientGroup:
 
     def read_generator_cpu(self) -> float:
         """Return the CPU seconds of the processes that play the nodes."""
-        return sum(map(processes.cpu, self._pids))
+        return self._retired_cpu + sum(map(processes.cpu, self._pids))
+
+
+def _call(pipes: Sequence[Connection], method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
+    try:
+        for pipe in pipes:
+            pipe.send((method, arguments))
+        return [pipe.recv() for pipe in pipes]
+    except (EOFError, ConnectionError):
+        raise RuntimeError("a client process has exited: see its traceback above") from None
 
 
 def run_fleet(plan: Plan, url: str | None) -> Result:
     """Run a plan in a scratch database, on the server at `url` or else on new local servers."""
     with ExitStack() as stack:
+        release = stack.enter_context(extract_release(plan.roll)) if plan.roll else ROOT
         server: LocalServers | None = None
         if url is None:
             if plan.workers is None:
@@ -111,8 +144,7 @@ def run_fleet(plan: Plan, url: str | None) -> Result:
             server.reserve_first_worker()
         else:
             url = stack.enter_context(create_database(url, distributed=bool(plan.workers)))
-        SERVICES[plan.service].populate(url, plan)
-        service_url = prepare_database(url, plan)
+        service_url, revision = _populate_with(release, url, plan) if plan.roll else _populate(url, plan)
         if plan.workers:
             schema.distribute(url)
         with psycopg.connect(url, autocommit=True) as connection:
@@ -121,10 +153,51 @@ def run_fleet(plan: Plan, url: str | None) -> Result:
                 connection.execute("CHECKPOINT")
                 if plan.workers:
                     connection.execute("SELECT run_command_on_workers('CHECKPOINT')")
-        return _measure(plan, ClientGroup(stack, service_url, plan), url, server)
+        clients = ClientGroup(stack, service_url, plan, release)
+        steps = (
+            _list_roll(plan, clients, url, release, revision) if plan.roll else _list_restarts(plan, clients, server)
+        )
+        return _measure(plan, clients, url, server, steps)
 
 
-def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | None) -> Result:
+def _populate(url: str, plan: Plan) -> tuple[str, str]:
+    """Fill the database, and return the service's URL and the schema revision."""
+    SERVICES[plan.service].populate(url, plan)
+    return prepare_database(url, plan), schema.head()
+
+
+def _populate_with(release: Path, url: str, plan: Plan) -> tuple[str, str]:
+    process, pipe = start_process(release, _populate_and_reply, url, plan)
+    with pipe:
+        process.join()
+        if process.exitcode:
+            raise RuntimeError(f"{plan.roll} could not set up the fleet: see its traceback above")
+        service_url, revision = pipe.recv()
+    return service_url, revision
+
+
+def _populate_and_reply(pipe: Connection, url: str, plan: Plan) -> None:
+    pipe.send(_populate(url, plan))
+
+
+def _list_roll(plan: Plan, clients: ClientGroup, url: str, release: Path, revision: str) -> list[Step]:
+    steps: dict[str, Step] = {f"upgraded the schema from {revision} to {schema.head()}": partial(schema.upgrade, url)}
+    for name, directory in (("this tree", ROOT), (plan.roll, release)):
+        for index in range(plan.processes):
+            steps[f"replaced process {index + 1} with {name}"] = partial(clients.replace, index, directory)
+    steps[f"downgraded the schema to {revision}"] = partial(schema.downgrade, revision, url)
+    return [partial(_run_step, description, step) for description, step in steps.items()]
+
+
+def _list_restarts(plan: Plan, clients: ClientGroup, server: LocalServers | None) -> list[Step]:
+    if not plan.soak:
+        return []
+    assert isinstance(server, BundledServer)
+    restarts = [partial(clients.http.restart, port) for port in clients.http.ports] if clients.http else []
+    return [*restarts, partial(_run_step, "restarted the server", server.restart)]
+
+
+def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | None, steps: Sequence[Step]) -> Result:
     clients.call(Client.warm_up)
     memory_before = clients.read_memory()
     clients.call(Client.connect)
@@ -134,7 +207,7 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
     servers_before = {pid: processes.cpu(pid) for pid in pids}
     client_before = clients.read_cpu()
     begun = time.monotonic()
-    total = _run_traffic(plan, clients, server)
+    total = _run_traffic(plan, clients, server, steps)
     elapsed = time.monotonic() - begun
     client_seconds = clients.read_cpu() - client_before
     generator_cpu = round((clients.read_generator_cpu() - generator_before) / elapsed, 3)
@@ -153,6 +226,9 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         time.sleep(2)
         unfinished, duplicated = _verify(plan, clients, url)
     unfinished = max(unfinished, pending)
+    if plan.roll:
+        sent = sum(ledger.count(1) for ledger, _ in clients.call(Client.read_ledger))
+        print(f"{sent:,} of {plan.commands:,} commands sent, {total.commands.total() - max(pending, 0):,} acknowledged")
     damage = None
     if plan.kill_worker:
         damage = _assess_outage(clients, url, deadline)
@@ -218,30 +294,30 @@ def _assess_outage(clients: ClientGroup, url: str, deadline: float) -> OutageDam
     return OutageDamage(others.errors.total(), *lost)
 
 
-def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None) -> Sample:
-    """Run the traffic. A soak's restarts are evenly spaced, and run in a thread so that the sampling continues."""
-    if not plan.soak:
+def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None, steps: Sequence[Step]) -> Sample:
+    """Run the traffic. The steps are evenly spaced, and run in a thread so that the sampling continues."""
+    if not steps:
         return _sample_traffic(plan, clients, server, lambda _: None)
-    assert isinstance(server, BundledServer)
-    restarts = [partial(clients.http.restart, port) for port in clients.http.ports] if clients.http else []
-    restarts.append(partial(_restart_server, server))
-    started: list[Future[None]] = []
+    started: list[Future[object]] = []
 
-    def start_due_restarts(second: int) -> None:
-        due = second * (len(restarts) + 1) // plan.seconds
-        started.extend(executor.submit(restart) for restart in restarts[len(started) : due])
+    def start_due_steps(second: int) -> None:
+        due = second * (len(steps) + 1) // plan.seconds
+        started.extend(executor.submit(step) for step in steps[len(started) : due])
 
     with ThreadPoolExecutor(1) as executor:
-        total = _sample_traffic(plan, clients, server, start_due_restarts)
+        total = _sample_traffic(plan, clients, server, start_due_steps)
+        is_late = not started[-1].done()
     for future in started:
         future.result()
+    if plan.roll and is_late:
+        total.errors[LATE_ROLL] += 1
     return Sample.combine([total, clients.take_sample(after=0)])
 
 
-def _restart_server(server: BundledServer) -> None:
-    stopped = time.monotonic()
-    server.restart()
-    print(f"restarted the server in {time.monotonic() - stopped:.1f} s", flush=True)
+def _run_step(description: str, step: Step) -> None:
+    begun = time.monotonic()
+    step()
+    print(f"{description} in {time.monotonic() - begun:.1f} s", flush=True)
 
 
 def _sample_traffic(
@@ -252,7 +328,7 @@ def _sample_traffic(
     clients.call(Client.start, begun)
     samples: list[Sample] = []
     printed = 0
-    period = 5 if plan.overload_seconds or plan.kill_worker else 60
+    period = 5 if plan.overload_seconds or plan.kill_worker or plan.roll else 60
     for second in range(1, plan.seconds + 1):
         samples.append(clients.take_sample(after=begun + second - time.monotonic()))
         if plan.is_disturbed and second in (printed + period, plan.seconds):
