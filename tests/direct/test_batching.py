@@ -202,6 +202,12 @@ def test_batch_size_is_bounded(storage: MeshStorage, recorder: Recorder) -> None
     assert sizes(recorder) == {"state.put": (MAX_BATCH_SIZE, number)}
 
 
+def test_burst_of_heartbeats_is_divided_between_two_batches(storage: MeshStorage, recorder: Recorder) -> None:
+    number = MAX_BATCH_SIZE + 5
+    assert all(outcomes(storage, [partial(WRITES["node_states.put"], storage, n) for n in range(number)]))
+    assert sizes(recorder) == {"node_states.put": (MAX_BATCH_SIZE, number)}
+
+
 LOCKS = {
     "state.put": "INSERT INTO mesh_state (key, value) VALUES ('k' || {}, '')",
     "node_states.merge": "INSERT INTO mesh_node_state (node_id, state) VALUES ('k' || {}, '1')",

@@ -112,9 +112,16 @@ class AsyncBatchQueue:
                 if len(self._waiting) < self._max_size:
                     await asyncio.sleep(0)  # Let the callers of this batch make their next calls.
 
+    def _choose_size(self) -> int:
+        """Leave half of a burst to the second sender. With one batch, the client would idle during each commit."""
+        size = len(self._waiting)
+        if size > MAX_BATCH_SIZE and self._usual_senders > 1 and not any(self.senders.values()):
+            size = max(MAX_BATCH_SIZE, size // 2)
+        return min(size, self._max_size)
+
     def _take(self, sender: AsyncBatchSender) -> list[AsyncCall]:
         with self._lock:
-            taken = [self._waiting.popitem(last=False)[0] for _ in range(min(len(self._waiting), self._max_size))]
+            taken = [self._waiting.popitem(last=False)[0] for _ in range(self._choose_size())]
             calls = [call for call in taken if not call.is_done]
             # Several calls for one key need a transaction block, in which Citus does not delegate to a worker.
             room = MAX_BATCH_SIZE if self._route is None else 0
