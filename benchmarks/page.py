@@ -107,7 +107,7 @@ def _optional(report: Report, workload: str, baseline: str, cell: Callable[[Comp
     return cell(found[0]) if found else _NOT_MEASURED
 
 
-def _throughput(comparison: Comparison) -> str:
+def format_throughput(comparison: Comparison) -> str:
     return f"{comparison.throughput_ratio:.2f}"
 
 
@@ -121,8 +121,8 @@ def _direct_calls(report: Report) -> str:
             each.workload.removeprefix("direct: "),
             f"{1e6 / each.wall_ours:,.0f}",
             f"{1e6 / each.wall_baseline:,.0f}",
-            _throughput(each),
-            *(_optional(report, each.workload, baseline, _throughput) for baseline in (ASYNCPG, UNBATCHED)),
+            format_throughput(each),
+            *(_optional(report, each.workload, baseline, format_throughput) for baseline in (ASYNCPG, UNBATCHED)),
         ]
         for each in report.comparisons
         if each.baseline == PSYCOPG
@@ -139,7 +139,7 @@ def _calls(report: Report) -> str:
             each.baseline,
             f"{each.cpu_ours:.1f} / {each.cpu_baseline:.1f}",
             f"{each.cpu_ratio:.2f}",
-            _throughput(each),
+            format_throughput(each),
         ]
         for each in comparisons
     ]
@@ -192,7 +192,7 @@ def _queues(report: Report) -> str:
     for label, batch in (("in batches of 50", 50), ("one at a time", 1)):
         plain = report.comparison(workload := f"queue: claim and acknowledge by {batch}, 4 processes")
         ratios = [
-            _optional(report, workload, baseline, _throughput)
+            _optional(report, workload, baseline, format_throughput)
             for baseline in (plain.baseline, *peers, "its own consume")
         ]
         rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios])

@@ -12,12 +12,12 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.fleet.page import _find_largest_held
+from benchmarks.fleet.page import find_largest_held
 from benchmarks.fleet.plan import COMMAND_EVERY_S, HEARTBEAT_EVERY_S, MAX_LATENCY_S
 from benchmarks.fleet.report import Result, group_by_series, load
 from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
-from benchmarks.page import RESULTS, _throughput
+from benchmarks.page import RESULTS, format_throughput
 from benchmarks.workloads.direct_calls import PSYCOPG
 
 README = Path(__file__).parents[1] / "README.md"
@@ -28,7 +28,7 @@ _LINE_LENGTH = 120
 
 
 def _format_capacity(fleets: Sequence[Result], series: str) -> str:
-    held = _find_largest_held(group_by_series(fleets).get(series, []))
+    held = find_largest_held(group_by_series(fleets).get(series, []))
     if held is None:
         raise MissingResultError(series)
     return f"{held.plan.nodes:,} nodes (a {held.plan.seconds} s run)"
@@ -71,9 +71,9 @@ def _format_losses(report: Report) -> str:
     bulk = report.comparison("add 10,000 nodes and 50,000 routes", "psycopg, COPY")
     queue = report.comparison("queue: claim and acknowledge by 50, 4 processes", "pgmq")
     return (
-        f"The library loses at bulk work. It loads nodes and routes at {_throughput(bulk)} times the speed of COPY, "
-        f"and drains a queue in batches of 50 at {_throughput(queue)} times the speed of pgmq. A single caller gains "
-        "nothing from batching."
+        f"The library loses at bulk work. It loads nodes and routes at {format_throughput(bulk)} times the speed of "
+        f"COPY, and drains a queue in batches of 50 at {format_throughput(queue)} times the speed of pgmq. A single "
+        "caller gains nothing from batching."
     )
 
 

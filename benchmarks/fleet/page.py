@@ -17,7 +17,7 @@ _MISSING = "not measured"
 def update_page(page: str, results: Sequence[Result]) -> str:
     """Return the text of docs/scaling.md with new tables."""
     steady = [result for result in results if not result.plan.soak]
-    basis = _find_largest_held([result for result in steady if _is_planning_run(result)])
+    basis = find_largest_held([result for result in steady if _is_planning_run(result)])
     tables = {
         "planning": _format_planning(basis),
         "example": _format_example(basis),
@@ -38,7 +38,7 @@ def _find_smallest_failed(runs: Sequence[Result]) -> float:
     return min((run.plan.nodes for run in runs if not run.holds), default=math.inf)
 
 
-def _find_largest_held(runs: Sequence[Result]) -> Result | None:
+def find_largest_held(runs: Sequence[Result]) -> Result | None:
     failed = _find_smallest_failed(runs)  # A lucky run above a size that failed does not raise the capacity.
     return max((run for run in runs if run.plan.nodes < failed), key=lambda run: run.plan.nodes, default=None)
 
@@ -91,7 +91,7 @@ def _format_capacity(results: Sequence[Result]) -> str:
     rows = []
     for name, runs in group_by_series(results).items():
         failed = _find_smallest_failed(runs)
-        held = _find_largest_held(runs)
+        held = find_largest_held(runs)
         row = [name, f"{held.plan.nodes:,}" if held else "none", f"{failed:,}" if failed < math.inf else "not reached"]
         if held:
             row += [f"{held.plan.seconds:,} s", f"{held.command_p99:.2f} s"]

@@ -125,16 +125,16 @@ class Report:
         return "\n\n".join(parts)
 
     def format_targets(self) -> str:
-        """Return a Markdown table of each target with its result."""
+        """Return a Markdown table of each target with its result, and of every other lost comparison."""
         rows = [
             [
                 f"{comparison.workload}, against {comparison.baseline}",
                 f"CPU {comparison.cpu_ratio:.2f}, throughput {comparison.throughput_ratio:.2f}",
                 str(comparison.target),
-                _verdict(comparison.meets_target),
+                _verdict(comparison.meets_target) if any(comparison.target) else "slower",
             ]
             for comparison in self.comparisons
-            if any(comparison.target)
+            if any(comparison.target) or comparison.throughput_ratio < 1
         ]
         rows += (list(_measurement_row(result)) for result in self.measurements.values() if result.limit is not None)
         return markdown.table(["Benchmark", "Result", "Target", "Status"], rows, text_columns=4)

@@ -42,7 +42,7 @@ class Row(NamedTuple):
 
 
 class Layout(Enum):
-    """What the structure of a file says about a table."""
+    """The facts about a table that follow from its file's structure."""
 
     PLAIN = auto()  # A sheet or a list, which has only its headers to go by.
     INVENTORY = auto()  # A JSON list of another tool, such as `devices`.

@@ -6,7 +6,7 @@ The query reads the deliveries that have become due since the previous query, an
 wait begins. Its cost therefore depends on neither the number of waiting calls nor the backlog of other receivers.
 
 If callers may see different rows, the query is only a hint (see `messaging/due_hint.py`). A call that the hint cannot
-serve, or has woken in vain, is then woken within a budget.
+serve, or has woken unsuccessfully, is then woken within a budget.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ class DeliveryPoller:
         if scope is not None and scope.table is not None and query.is_known and not self._has_private_polls:
             self._has_private_polls = True
             logger.warning(
-                "some long polls take turns to query, because the shared query cannot see their deliveries; see "
+                "some long polls share a rate limit, because the shared query cannot see their deliveries; see "
                 "docs/tenants.md",
                 extra={"event": "private_polls"},
             )
