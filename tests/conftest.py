@@ -171,8 +171,7 @@ def new_cluster():
     if url := os.environ.get("CITUS_URL"):
         yield lambda: Cluster(url, {}).created()
     else:
-        # A reused database would keep the statistics of earlier tests on its workers, which changes query plans.
-        with local_cluster(parameters={"fsync": "off", "autovacuum": "off"}) as local:
+        with local_cluster(parameters={"fsync": "off"}) as local:
             yield lambda: Cluster(local.url, {worker.address: worker for worker in local.workers}).created()
 
 

@@ -227,7 +227,7 @@ def test_claim_reaches_live_message_after_large_backlog_of_expired_deliveries(
         storage.run(lambda uow: uow.messages.send_many(map(message, range(many))))
     raw.execute("UPDATE mesh_deliveries SET expires_at = now()")
     send(storage, many, key=key)
-    claims = [ids(storage.run(lambda uow: uow.messages.claim("b"), timeout=5)) for _ in range(2)]
+    claims = [ids(claim(storage, limit=1)) for _ in range(2)]
     assert claims == ([[f"m-{many}"], []] if key else [[], [f"m-{many}"]])
     assert raw.execute("SELECT count(*) FROM mesh_outcomes WHERE state = 'expired'").fetchone() == (many,)
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED, first_of_each, message_exists
-from mesh_storage.messaging.sql.common import not_by_index, statement
+from mesh_storage.messaging.sql.common import not_by_index, statement, unindexed
 from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, lease_rows
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement, StatementVariants
@@ -33,38 +33,47 @@ def _discard(condition: str, *, several: bool) -> str:
     The statement locks the ordering group, the delivery, and the next delivery with the same ordering key.
     `settle.ADVANCE` unblocks that next delivery afterwards. Comparing `available_at` detects a delivery that was
     extended or sent again after the snapshot.
+
+    After a vacuum of an empty queue, the planner expects one row however large the table grows. All indexes and join
+    orders then seem equally cheap, and a join on the primary key may take quadratic time. Each delivery is therefore
+    found by a row comparison, which only the primary key supports, and from then on by its `ctid`.
     """
 
     def receiver(alias: str) -> str:
         return f"{alias}.receiver" if several else ":receiver"
 
+    in_shard = "" if several else f"AND d.receiver = {unindexed('CAST(:receiver AS text)')}"
     lane = f"SELECT FROM mesh_delivery_lanes WHERE receiver = {receiver('found')} AND key = found.key"
     return f"""
         WITH found AS MATERIALIZED (
-            SELECT d.receiver, d.message_id, d.token, d.key, d.available_at
-            FROM mesh_deliveries AS d, {lease_rows(several=several)}
+            SELECT d.place, d.receiver, d.token, d.key, d.seq, d.available_at
+            FROM {lease_rows(several=several)} CROSS JOIN LATERAL (
+                SELECT d.ctid AS place, message_id, receiver, token, key, seq, state, available_at, expires_at
+                FROM mesh_deliveries AS d
+                WHERE (d.message_id, d.receiver) >= (lease.message_id, {receiver("lease")})
+                AND d.message_id <= lease.message_id {in_shard} ORDER BY d.message_id, d.receiver LIMIT 1
+            ) AS d
             WHERE {is_of_lease(several=several)} AND {not_by_index(condition)}
         ), permitted AS MATERIALIZED (
             SELECT * FROM found
             WHERE key IS NULL OR EXISTS ({lane} FOR UPDATE SKIP LOCKED) OR NOT EXISTS ({lane} OFFSET 0)
         ), free AS MATERIALIZED (
-            SELECT locked.* FROM permitted CROSS JOIN LATERAL (
-                SELECT d.receiver, d.message_id, d.token, d.key, d.seq FROM mesh_deliveries AS d
-                WHERE d.receiver = {receiver("permitted")} AND d.message_id = permitted.message_id
+            SELECT permitted.* FROM permitted CROSS JOIN LATERAL (
+                SELECT d.seq FROM mesh_deliveries AS d WHERE d.ctid = permitted.place {in_shard}
                 AND {not_by_index("d.token = permitted.token AND d.available_at = permitted.available_at")}
                 FOR UPDATE SKIP LOCKED
             ) AS locked
         ), blocked AS MATERIALIZED (
             SELECT free.receiver, free.key FROM free CROSS JOIN LATERAL (
-                SELECT d.message_id FROM mesh_deliveries AS d
+                SELECT d.ctid AS place FROM mesh_deliveries AS d
                 WHERE d.receiver = {receiver("free")} AND d.key = free.key AND d.seq > free.seq ORDER BY d.seq LIMIT 1
             ) AS successor
             WHERE NOT EXISTS (
-                SELECT FROM mesh_deliveries AS d
-                WHERE d.receiver = {receiver("free")} AND d.message_id = successor.message_id FOR UPDATE SKIP LOCKED
+                SELECT FROM mesh_deliveries AS d WHERE d.ctid = successor.place {in_shard} FOR UPDATE SKIP LOCKED
             )
         )
-        DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {is_of_lease(several=several)}
+        DELETE FROM mesh_deliveries AS d USING free AS lease
+        WHERE d.ctid = lease.place {in_shard} AND {not_by_index("d.seq = lease.seq")}
         AND (lease.key IS NULL OR (lease.receiver, lease.key) NOT IN (SELECT receiver, key FROM blocked))
         RETURNING {REMOVED}
     """
