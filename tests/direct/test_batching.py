@@ -27,6 +27,7 @@ from tests.support import batches, reusable_database
 from tests.support.batches import batched, outcomes, started
 from tests.support.both_apis import unwrapped, without_pooler
 from tests.support.helpers import at_once, executed, in_order, message, node, opened, trigger
+from tests.support.postgres_servers import reconfigure
 from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
@@ -341,20 +342,12 @@ def test_batch_does_not_change_the_lock_timeout_of_its_connection(open_storage, 
 @pytest.mark.extended
 def test_only_written_calls_report_a_commit_that_the_standby_has_not_confirmed(tmp_path) -> None:
     def set_standby(name: str) -> None:
-        admin.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
-        admin.execute("SELECT pg_reload_conf()")
-
-    def is_waiting_for_standby() -> bool:
-        with ThreadPoolExecutor(1) as thread:
-            write = thread.submit(storage.state.put, "probe", b"")
-            assert eventually(lambda: write.done() or admin.execute(cancel).fetchall())
-            return write.exception(30) is not None
+        reconfigure(storage._server.connect, f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
 
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with opened(f"embedded:{tmp_path}", pool_size=1) as storage, psycopg.connect(storage.url, autocommit=True) as admin:
         storage.messages.store(message("taken", content=b"other"))
         set_standby("absent")
-        assert eventually(is_waiting_for_standby)
         messages = [message(1), message("taken"), message(2, content="text")]
         with batched(storage, [partial(storage.messages.store, each) for each in messages]) as futures:
             assert eventually(lambda: admin.execute(cancel).fetchall())

@@ -27,11 +27,16 @@ from mesh_storage import (
 from tests.postgres.conftest import Admin, backend
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
+from tests.support.postgres_servers import reconfigure
 from tests.support.processes import eventually
 
 pytestmark = pytest.mark.slow
 
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+
+def set_standby(admin: Admin, name: str) -> None:
+    reconfigure(admin.info.get_parameters(), f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
 
 
 @pytest.fixture(scope="module")
@@ -41,8 +46,7 @@ def url() -> Iterator[str]:
         where = f"embedded:{directory}/server"
         with MeshStorage.open(where) as storage:
             with psycopg.connect(**storage._server.connect, autocommit=True) as connection:
-                connection.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-                connection.execute("SELECT pg_reload_conf()")
+                set_standby(connection, "nobody")
             yield where
 
 
@@ -68,30 +72,32 @@ def committed_locally(
     admin: Admin, function: str = "pg_cancel_backend", error: type[MeshStorageError] = StorageTimeoutError
 ) -> Generator[None]:
     """Cancel or terminate the backend that waits for the standby, and expect the block to report a local commit."""
+    over = threading.Event()
 
     def work() -> None:
-        while not admin.execute(f"SELECT {function}(pid) {WAITING}").fetchall():
+        while not over.wait(0.005) and not admin.execute(f"SELECT {function}(pid) {WAITING}").fetchall():
             pass
 
     thread = threading.Thread(target=work)
     thread.start()
-    with pytest.raises(error) as raised:
-        yield
-    thread.join()
+    try:
+        with pytest.raises(error) as raised:
+            yield
+    finally:
+        over.set()
+        thread.join()
     assert (raised.value.committed, raised.value.retryable) == ("locally", False)
 
 
 @contextmanager
 def preset(admin: Admin, *changes: str) -> Generator[None]:
     """Change server, database or role defaults for the duration of the block."""
-    for change in (*changes, "SELECT pg_reload_conf()"):
-        admin.execute(change.encode())
+    connect = admin.info.get_parameters()
+    reconfigure(connect, *changes)
     try:
         yield
     finally:
-        for change in changes:
-            admin.execute(change.partition(" = ")[0].replace(" SET ", " RESET ").encode())
-        admin.execute("SELECT pg_reload_conf()")
+        reconfigure(connect, *(change.partition(" = ")[0].replace(" SET ", " RESET ") for change in changes))
 
 
 def test_timeout_waiting_for_standby_reports_local_commit(opens: Open, url: str) -> None:
@@ -150,16 +156,13 @@ def test_failed_commit_is_not_reported_as_rolled_back(storage: MeshStorage, admi
 
 def test_lease_is_lost_when_standby_does_not_confirm_renewal(storage: MeshStorage, admin: Admin) -> None:
     """After a failover, another process can acquire the lease as soon as the last replicated renewal expires."""
-    admin.execute("ALTER SYSTEM SET synchronous_standby_names = ''")
-    admin.execute("SELECT pg_reload_conf()")
+    set_standby(admin, "")
     try:
         with storage.lease("leader", b"a", ttl=1) as lease:
-            admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-            admin.execute("SELECT pg_reload_conf()")
+            set_standby(admin, "nobody")
             assert eventually(lambda: not lease.held, 10)
     finally:
-        admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-        admin.execute("SELECT pg_reload_conf()")
+        set_standby(admin, "nobody")
 
 
 @contextmanager
@@ -172,8 +175,7 @@ def terminating(admin: Admin, *, times: float = math.inf) -> Generator[None]:
         while done < times and not over.wait(0.01):
             done += len(admin.execute(f"SELECT pg_terminate_backend(pid) {WAITING}").fetchall())
         if done >= times:
-            admin.execute("ALTER SYSTEM SET synchronous_standby_names = ''")
-            admin.execute("SELECT pg_reload_conf()")
+            set_standby(admin, "")
 
     thread = threading.Thread(target=work)
     thread.start()
@@ -182,8 +184,7 @@ def terminating(admin: Admin, *, times: float = math.inf) -> Generator[None]:
     finally:
         over.set()
         thread.join()
-        admin.execute("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-        admin.execute("SELECT pg_reload_conf()")
+        set_standby(admin, "nobody")
 
 
 def test_consumer_continues_when_requeue_is_committed_only_locally(opens: Open, url: str, admin: Admin) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from mesh_storage import ConflictError, MeshStorage, UnavailableError, UnitOfWork
 from tests.replicas.conftest import Open, put, read, read_from, reasons
-from tests.support.postgres_servers import PASSWORD, PostgresServer, Replication, execute
+from tests.support.postgres_servers import PASSWORD, PostgresServer, Replication, execute, reconfigure
 from tests.support.processes import eventually
 
 pytestmark = pytest.mark.slow
@@ -136,8 +136,7 @@ def test_demoted_primary_rejects_read_position_from_new_primary(own_servers: Rep
 def test_read_after_position_lost_in_failover_raises_conflict(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     for standby in (new, other):
-        execute(standby, "ALTER SYSTEM SET primary_conninfo = ''")
-        execute(standby, "SELECT pg_reload_conf()")
+        reconfigure(standby.connect, "ALTER SYSTEM SET primary_conninfo = ''")
     assert eventually(lambda: execute(old, "SELECT count(*) FROM pg_stat_replication") == [(0,)])
     url = own_servers.url(old, new, target_session_attrs="read-write")
     with opens(own_servers, url=url, replica_timeout=0.5) as storage:

@@ -29,7 +29,7 @@ from tests.replicas.conftest import (
     resume,
     settings_of,
 )
-from tests.support.postgres_servers import PostgresServer, Replication, execute
+from tests.support.postgres_servers import PostgresServer, Replication, execute, reconfigure
 from tests.support.processes import eventually, holds_in_a_child
 
 pytestmark = pytest.mark.slow
@@ -143,8 +143,7 @@ def impatient(servers: Replication) -> Iterator[Replication]:
     """Yield servers whose standbys replay conflicting WAL immediately instead of waiting for readers."""
     for change in ("SET max_standby_streaming_delay = 0", "RESET max_standby_streaming_delay"):
         for standby in servers.standbys:
-            execute(standby, f"ALTER SYSTEM {change}")
-            execute(standby, "SELECT pg_reload_conf()")
+            reconfigure(standby.connect, f"ALTER SYSTEM {change}")
         if change.startswith("SET"):
             yield servers
 

@@ -18,6 +18,7 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Settings, UnavailableError, schema
 from mesh_storage.embedded.server import EmbeddedServer
+from tests.support.postgres_servers import reconfigure
 from tests.support.processes import ROOT, start_alembic
 
 CANARY = "c4n4ry-s3cr3t"
@@ -261,7 +262,7 @@ def with_password() -> Iterator[str]:
         (path,) = connection.execute("SHOW hba_file").fetchone() or ("",)
         rules = Path(path)
         rules.write_text(f"local all mesh scram-sha-256\n{rules.read_text()}")
-        connection.execute("SELECT pg_reload_conf()")
+    reconfigure(admin)
     address = f"/mesh?host={quote(str(admin['host']), '')}"
     schema.upgrade(f"postgresql://mesh:{CANARY}@{address}")
     yield address

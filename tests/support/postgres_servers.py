@@ -10,8 +10,9 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -21,7 +22,7 @@ import pytest
 
 from tests.support.platforms import IS_POSIX
 from tests.support.process_reaper import guarded
-from tests.support.processes import children, is_running
+from tests.support.processes import children, eventually, is_running
 from tools.test_matrix import account
 
 PASSWORD = "p@ss word'\\"  # noqa: S105 - only for temporary test servers
@@ -286,8 +287,7 @@ class Replication:
         place = f"host={self.primary.connect['host']} port={self.primary.port} user=postgres"
         secret = PASSWORD.replace("\\", "\\\\").replace("'", "\\'")
         conninfo = f"{place} password='{secret}' application_name={_STANDBY}"
-        execute(standby, f"ALTER SYSTEM SET primary_conninfo = '{conninfo.replace(chr(39), chr(39) * 2)}'")
-        execute(standby, "SELECT pg_reload_conf()")
+        reconfigure(standby.connect, f"ALTER SYSTEM SET primary_conninfo = '{conninfo.replace(chr(39), chr(39) * 2)}'")
 
     def url(self, *servers: PostgresServer, **parameters: str) -> str:
         """Return a URL for the given servers, by default the primary."""
@@ -310,6 +310,27 @@ def execute(server: PostgresServer, sql: str) -> list[tuple[Any, ...]]:
     with psycopg.connect(**server.connect, autocommit=True) as connection:
         cursor = connection.execute(sql.encode())
         return cursor.fetchall() if cursor.description else []
+
+
+def reconfigure(connect: Mapping[str, Any], *changes: str) -> None:
+    """Execute statements such as ALTER SYSTEM, reload the configuration files, and wait until they are in effect."""
+
+    def read_load_time() -> datetime:
+        # A new session inherits this time from the postmaster, which has signaled all older processes by then.
+        with psycopg.connect(**connect) as session:
+            return session.execute("SELECT pg_conf_load_time()").fetchall()[0][0]
+
+    with psycopg.connect(**connect, autocommit=True) as admin:
+        admin.execute("SET synchronous_commit = off")  # The synchronous standby may be absent.
+        for change in changes:
+            admin.execute(change.encode())
+        before = read_load_time()
+        admin.execute("SELECT pg_reload_conf()")
+        assert eventually(lambda: read_load_time() != before), "the server did not reload its configuration"
+        if any("synchronous_standby_names" in change for change in changes):
+            # The checkpointer publishes whether commits wait for a standby. It looks for a reload before each
+            # checkpoint, but may have been past that point for the first one.
+            admin.execute("CHECKPOINT; CHECKPOINT")
 
 
 @contextmanager
