@@ -7,12 +7,12 @@ import pytest
 
 from tests.support.helpers import listening, message
 
-MANY = 600
+MANY = 1200
 UNDELIVERABLE = {
     "expired": "UPDATE mesh_deliveries SET expires_at = now()",
     "expired with one key": """
         UPDATE mesh_deliveries SET expires_at = now(), key = 'k',
-            state = CASE message_id WHEN 'm-0' THEN 'queued' ELSE 'waiting' END
+            state = CASE WHEN message_id = 'm-0' THEN 'queued' ELSE 'waiting' END
     """,
     "orphaned": "DELETE FROM mesh_messages",
 }
