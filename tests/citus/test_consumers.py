@@ -48,7 +48,11 @@ def consuming(consume, receivers, handle, **options):
 
 
 @pytest.mark.parametrize("is_direct", [True, False])
-def test_claim_skips_the_receivers_of_a_failed_worker(storage, receivers, failure, is_direct):
+def test_claim_skips_the_receivers_of_a_failed_worker(storage, receivers, failure, is_direct, monkeypatch):
+    if not is_direct:
+        # If the healthy worker's probe is late too, no worker is skipped. Only a direct call is retried after that.
+        for api in ("aio", "sync"):
+            monkeypatch.setattr(f"mesh_storage.{api}.postgres.worker_monitor._PATIENCE_S", PROMPT_S / 3)
     assert storage.messages.claim(receivers) == []
     storage.messages.send_many(map(message, receivers))
     with failure:
