@@ -15,10 +15,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
+from mesh_storage.messaging import scan_hints
 from mesh_storage.postgres.connect import libpq_env
 from mesh_storage.testing import Databases
 from tests.citus.cluster import HAS_CLUSTER, Cluster
@@ -29,7 +31,8 @@ from tests.support.reusable_database import EmptiedDatabase
 from tools.citus_cluster import local_cluster
 from tools.test_matrix import find
 
-FROZEN_S = 6.0
+FROZEN_S = 20.0
+"""Far above the timeouts under test, and below the 35 s after which a client gives up by default."""
 LONGEST_TMPDIR = 30
 OPEN_FILES = 1024
 KEPT = ["MESH_STORAGE_TEST_URL", "MESH_STORAGE_TEST_DISTRIBUTE"]
@@ -38,6 +41,10 @@ pytest_plugins = ["mesh_storage.testing", "tests.support.pytest_reporting"]
 if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1" and HAS_CLUSTER:
     pytest_plugins.append("tests.citus.distributed_databases")
     KEPT.append("MESH_STORAGE_CITUS_DIRECT")
+
+# By default, Hypothesis fails a test if one example takes 200 ms, or if generating examples is slow.
+hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("untimed")
 
 open_storage = both_apis.open_storage
 shared = sync_api.shared
@@ -109,6 +116,19 @@ def no_settings_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: 
             monkeypatch.delenv(name)
     # `mktemp` would list the directories of all earlier tests to find a free number.
     monkeypatch.chdir(tempfile.mkdtemp(prefix="cwd", dir=tmp_path_factory.getbasetemp()))
+
+
+@pytest.fixture(autouse=True)
+def no_scan_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep claims independent of the machine's speed. After a scan of 5 ms, they skip older deliveries for a while."""
+    monkeypatch.setattr(scan_hints, "LONG_S", 60.0)
+
+
+@pytest.fixture
+def frequent_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Renew each `storage.lease` every 50 ms, so that a test sees renewals without a TTL that might expire."""
+    for lease_class in ("aio.lease.AsyncLease", "sync.lease.Lease"):
+        monkeypatch.setattr(f"mesh_storage.{lease_class}._pause", lambda *_: 0.05)
 
 
 @pytest.fixture
@@ -197,16 +217,26 @@ def raw(mesh_storage_url: str) -> Iterator[psycopg.Connection[Any]]:
 
 @contextmanager
 def frozen(pid: int) -> Generator[None]:
-    """Suspend a server process during the block, to simulate a stalled disk or a paused machine."""
+    """Suspend a server process during the block, to simulate a stalled disk or a paused machine.
+
+    The test fails if the block waits for the process, which is resumed after `FROZEN_S` to end that wait.
+    """
     if not IS_POSIX:
         pytest.skip("needs Linux or macOS: SIGSTOP")
-    thaw = threading.Timer(FROZEN_S, os.kill, (pid, signal.SIGCONT))
+    overdue = threading.Event()
+
+    def resume() -> None:
+        overdue.set()
+        os.kill(pid, signal.SIGCONT)
+
+    thaw = threading.Timer(FROZEN_S, resume)
     os.kill(pid, signal.SIGSTOP)
     thaw.start()
     try:
         yield
     finally:
         thaw.cancel()
+        assert not overdue.is_set(), "the block waited for the frozen process"
         os.kill(pid, signal.SIGCONT)
 
 

@@ -79,9 +79,10 @@ def test_async_lease_is_released_despite_repeated_cancellation(run_at_rest: RunA
     run_at_rest(work)
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_canceling_lease_waiters_does_not_affect_current_holder(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
-        async with storage.lease("leader", b"holder", ttl=TTL) as lease:
+        async with storage.lease("leader", b"holder", ttl=HOUR) as lease:
             tasks = [asyncio.create_task(hold(leader(storage), asyncio.Event())) for _ in range(5)]
             for task in tasks:
                 await asyncio.sleep(0.1)
@@ -104,7 +105,7 @@ def test_lease_renewal_task_ends_on_exit_or_garbage_collection(run_at_rest: RunA
         await dropped.__aenter__()
         del dropped
         gc.collect()
-        async with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1) as lease:
+        async with storage.lease("leader", b"b", ttl=HOUR, wait=30) as lease:
             assert lease.held
             await assert_eventually(lambda: len(background()) == 1)
 
@@ -117,7 +118,7 @@ def test_async_lease_is_lost_when_event_loop_blocks_past_ttl(run_at_rest: RunAtR
         async with storage.lease("leader", b"a", ttl=TTL) as lease:
             time.sleep(TTL.total_seconds())  # noqa: ASYNC251 - blocks the loop on purpose
             assert not lease.held
-            async with storage.lease("leader", b"b", ttl=HOUR, wait=5) as following:
+            async with storage.lease("leader", b"b", ttl=HOUR, wait=30) as following:
                 assert following.token > lease.token
                 await asyncio.sleep(TTL.total_seconds())
                 assert following.held

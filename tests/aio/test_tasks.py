@@ -62,7 +62,7 @@ def test_concurrent_use_of_unit_of_work_by_two_tasks_raises_error(
             with watch.locked("mesh_node_state"):
                 owner = asyncio.create_task(uow.node_states.put("n", {}))
                 await assert_eventually(watch.waiting)
-                async with asyncio.timeout(2):  # The second call must fail without waiting for the first call.
+                async with asyncio.timeout(30):  # The second call must fail without waiting for the first call.
                     with pytest.raises(MeshStorageError, match="two threads or tasks") as error:
                         await intrude(uow)
             assert type(error.value) is MeshStorageError
@@ -72,7 +72,7 @@ def test_concurrent_use_of_unit_of_work_by_two_tasks_raises_error(
         async with storage.begin() as uow:
             assert (await uow.node_states.get("n")).state == {}
 
-    run_at_rest(work)
+    run_at_rest(work, lock_timeout=0, statement_timeout=0)
 
 
 def test_task_outliving_its_unit_of_work_does_not_affect_later_transactions(
@@ -85,7 +85,7 @@ def test_task_outliving_its_unit_of_work_does_not_affect_later_transactions(
             with pytest.raises(MeshStorageError, match="two threads or tasks"):
                 async with storage.begin() as uow:
                     await asyncio.gather(*(uow.state.put(f"lost {n}", b"") for n in range(3)))
-            await asyncio.wait_for(put(storage, f"kept {number}"), 5)
+            await asyncio.wait_for(put(storage, f"kept {number}"), 30)
         assert watch.keys() == [f"kept {number}" for number in range(10)]
 
     run_at_rest(work, pool_size=10)

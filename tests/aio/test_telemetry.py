@@ -60,7 +60,8 @@ def test_canceled_call_and_closed_stream_end_their_spans(run: Run, mesh_storage_
             async with storage.begin() as holder:
                 await holder.state.put("k", b"v")
                 with pytest.raises(TimeoutError):
-                    await asyncio.wait_for(put(storage, "k"), 0.2)
+                    async with storage.begin() as uow, asyncio.timeout(0.05):
+                        await uow.state.put("k", b"")
 
     run(main())
     assert recorder.by("db.client.operation.duration", "db.operation.name", "error.type") == {

@@ -234,13 +234,13 @@ def test_very_large_json_number_is_not_cached(storage: MeshStorage, redis: Redis
 
 
 def test_redis_entry_ttl_is_capped_by_max_age_and_row_expiry(storage: MeshStorage, redis: RedisServer) -> None:
-    cached = storage.cached(redis.url, max_age=20)
+    cached = storage.cached(redis.url, max_age=200)
     put(storage, 1)
-    put(storage, 2, "b", ttl=timedelta(seconds=5))
+    put(storage, 2, "b", ttl=timedelta(seconds=50))
     assert (cached.runtime_config.value("a"), cached.runtime_config.value("b")) == (1, 2)
     with redis.client as client:
         left = {name.endswith(b'"b"]'): client.pttl(name) for name in client.scan_iter()}
-    assert 0 < left[True] <= 5000 < left[False] <= 20_000
+    assert 0 < left[True] <= 50_000 < left[False] <= 200_000
 
 
 @pytest.fixture

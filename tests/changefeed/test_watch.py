@@ -301,5 +301,5 @@ def test_watch_holds_no_connection_between_batches(open_storage: Open, mesh_stor
         for watch in watches:
             assert next(watch).more
         # The only connection is free even though the watches have more batches to yield.
-        with storage.begin(timeout=5) as uow:
+        with storage.begin(timeout=30) as uow:
             assert uow.state.count() == 1500

@@ -24,3 +24,8 @@ def cluster(programs: Path) -> Iterator[Cluster]:
     with new_cluster(programs) as servers:
         schema.upgrade(servers.url)
         yield servers
+
+
+@pytest.fixture(autouse=True)
+def no_scan_backoff() -> None:
+    """Override the fixture of this name, so that claims back off after slow scans as they do in production."""

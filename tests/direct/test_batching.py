@@ -44,7 +44,7 @@ def recorder() -> Recorder:
 
 @pytest.fixture
 def storage(open_storage, mesh_storage_url: str, recorder: Recorder) -> Iterator[MeshStorage]:
-    with open_storage(mesh_storage_url, pool_size=4, telemetry=recorder.telemetry()) as storage:
+    with open_storage(mesh_storage_url, pool_size=4, lock_timeout=60, telemetry=recorder.telemetry()) as storage:
         yield storage
 
 
@@ -217,11 +217,11 @@ def test_locked_rows_block_only_their_own_callers(storage: MeshStorage, mesh_sto
         for number in locked:
             blocker.execute(f"SAVEPOINT last; {LOCKS[name].format(number)}")
         with batched(storage, [partial(WRITES[name], storage, n) for n in range(30)]) as futures:
-            assert all(future.result(5) for n, future in enumerate(futures) if n not in locked)
-            assert WRITES[name](storage.with_options(timeout=5), 99)
+            assert all(future.result(20) for n, future in enumerate(futures) if n not in locked)
+            assert WRITES[name](storage.with_options(timeout=20), 99)
             assert not any(futures[n].done() for n in locked)
             blocker.execute("ROLLBACK TO last")  # The call for this row is not among those that wait in the server.
-            assert futures[locked[-1]].result(5)
+            assert futures[locked[-1]].result(20)
             blocker.rollback()
             assert all(future.result(30) for future in futures)
 

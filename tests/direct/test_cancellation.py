@@ -199,7 +199,7 @@ def test_key_is_passed_on_even_if_an_interrupt_skips_the_cleanup(mesh_storage: M
         for _ in range(7):
             with pytest.raises(KeyboardInterrupt):
                 mesh_storage.state.put("a", b"1")
-    assert mesh_storage.with_options(timeout=5).state.put("a", b"2").value == b"2"
+    assert mesh_storage.with_options(timeout=30).state.put("a", b"2").value == b"2"
 
 
 def test_long_poll_releases_its_claim_if_an_error_interrupts_the_start_of_the_thread(

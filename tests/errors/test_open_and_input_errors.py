@@ -31,6 +31,7 @@ from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.sync.unit_of_work_context import UnitOfWorkContext
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
+from tests.support.timing import warm_up
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -141,6 +142,7 @@ def test_error_message_identifies_offending_field_and_object(uow: UnitOfWork, wh
 def test_row_lock_timeout_error_names_table(open_storage: Open, mesh_storage_url: str, limit: dict[str, Any]) -> None:
     with open_storage(mesh_storage_url, **({} if limit else {"lock_timeout": 0.3})) as storage, storage.begin() as uow:
         uow.state.put("k", b"1")
+        warm_up(storage)
         with pytest.raises(StorageTimeoutError, match="a row of mesh_state"), storage.begin(**limit) as other:
             other.state.put("k", b"2")
 
@@ -148,6 +150,7 @@ def test_row_lock_timeout_error_names_table(open_storage: Open, mesh_storage_url
 def test_table_lock_timeout_error_names_table(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         uow.routing_table.replace_all({})
+        warm_up(storage)
         with pytest.raises(StorageTimeoutError, match=r"mesh_routing_table.*lock"), storage.begin(timeout=0.3) as other:
             other.routing_table.put("a", 1)
 

@@ -30,7 +30,7 @@ from tests.support.processes import eventually
 mesh_storage_url = reusable_database.mesh_storage_url
 storage = both_apis.storage
 
-TTL = timedelta(seconds=0.6)
+TTL = timedelta(seconds=1.2)
 
 
 def work(uow: UnitOfWork) -> None:
@@ -146,7 +146,7 @@ def test_lease_is_checked_on_every_commit_of_unit_of_work(storage: MeshStorage, 
 @pytest.mark.extended
 def test_fenced_transaction_can_outlast_ttl_while_lease_is_renewed(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
-        by_begin(storage, lease, lambda: time.sleep(2 * TTL.total_seconds()))
+        by_begin(storage, lease, lambda: time.sleep(TTL.total_seconds() + 0.1))
         assert lease.held
     assert there(raw) == 1
 

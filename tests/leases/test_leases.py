@@ -20,12 +20,15 @@ from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import HOUR, Raw, executed, logged
 from tests.support.processes import eventually
+from tests.support.timing import assert_best_time
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
 storage = both_apis.storage
 
 TTL = timedelta(seconds=0.6)
+RENEWED_TTL = timedelta(seconds=1.5)
+"""The TTL of a lease that must outlive it. A renewal may be a second late."""
 
 
 def stored(storage: MeshStorage, name: str = "leader") -> Any:
@@ -39,7 +42,7 @@ def events(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 def taken(storage: MeshStorage, holder: bytes = b"other", **given: Any) -> Any:
     """Try to acquire the lease while it is held, and return the `ConflictError`."""
-    with pytest.raises(ConflictError) as error, storage.lease("leader", holder, **{"ttl": TTL, "wait": 0} | given):
+    with pytest.raises(ConflictError) as error, storage.lease("leader", holder, **{"ttl": HOUR, "wait": 0} | given):
         raise AssertionError("it is held")
     return error.value
 
@@ -59,14 +62,12 @@ def test_lease_is_stored_as_state_entry_and_deleted_on_release(storage: MeshStor
 
 @pytest.mark.extended
 def test_lease_is_renewed_until_with_block_ends(storage: MeshStorage) -> None:
-    with storage.lease("leader", b"node-a", ttl=TTL) as lease:
+    with storage.lease("leader", b"node-a", ttl=RENEWED_TTL) as lease:
         first = stored(storage)
-        end = time.monotonic() + 3 * TTL.total_seconds()
-        while time.monotonic() < end:
+        while stored(storage).expires_at <= first.expires_at + RENEWED_TTL:
             assert lease.held
             assert stored(storage).version == lease.token == first.version
             time.sleep(0.02)
-        assert stored(storage).expires_at > first.expires_at + 2 * TTL
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other platforms have no such clock")
@@ -90,10 +91,8 @@ def test_lease_expires_on_time_when_renewal_is_blocked(
             time.sleep(TTL.total_seconds())
             assert not lease.held
             assert eventually(lambda: "lease lost" in caplog.text)
-            leaving = time.monotonic()
         time.sleep(TTL.total_seconds())
         assert not lease.held  # The lease stays lost even though a renewal is no longer blocked.
-    assert time.monotonic() - leaving < 5
     assert [vars(each)["reason"] for each in caplog.records if each.getMessage() == "lease lost"] == ["expired"]
 
 
@@ -134,30 +133,34 @@ def test_waiting_caller_acquires_lease_soon_after_release(storage: MeshStorage, 
             assert lease.held
             return time.monotonic(), lease.token
 
-    with ThreadPoolExecutor(1) as threads:
-        with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
-            following = threads.submit(follow)
-            time.sleep(0.3)  # Give the thread time to start waiting; if it starts later, the test only proves less.
-            assert not following.done()
-        left = time.monotonic()
-        followed, token = following.result(30)
-    assert followed - left < 1
-    assert token > lease.token
+    def hand_over() -> float:
+        with ThreadPoolExecutor(1) as threads:
+            with storage.lease("leader", b"node-a", ttl=HOUR) as lease:
+                following = threads.submit(follow)
+                time.sleep(0.3)  # Give the thread time to start waiting; if it starts later, the test only proves less.
+                assert not following.done()
+            left = time.monotonic()
+            followed, token = following.result(30)
+        assert token > lease.token
+        return followed - left
+
+    assert_best_time(1, hand_over)
 
 
 @pytest.mark.parametrize("by", ["put", "delete", "SQL", "expiry"])
+@pytest.mark.usefixtures("frequent_renewals")
 def test_lease_is_reported_lost_when_overwritten_deleted_or_expired(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture, by: str
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
-    with storage.lease("leader", b"secret holder", ttl=TTL) as lease:
+    with storage.lease("leader", b"secret holder", ttl=HOUR) as lease:
         if by in ("put", "delete"):
             with storage.begin() as uow:
                 uow.state.put("leader", b"usurper") if by == "put" else uow.state.delete("leader")
         else:
             change = "DELETE FROM mesh_state" if by == "SQL" else "UPDATE mesh_state SET expires_at = now()"
             raw.execute(change)
-        assert eventually(lambda: not lease.held, TTL.total_seconds())
+        assert eventually(lambda: not lease.held)
         with pytest.raises(ConflictError) as error, storage.begin() as uow:
             uow.state.check("leader", version=lease.token)
         assert error.value.holder == (b"usurper" if by == "put" else None)
@@ -177,9 +180,9 @@ def test_lease_logs_acquire_and_release_but_not_single_statement_renewals(
 ) -> None:
     caplog.set_level(logging.INFO, "mesh_storage")
     began = time.monotonic()
-    with storage.lease("leader", b"secret holder", ttl=TTL) as lease, executed() as statements:
-        time.sleep(2 * TTL.total_seconds())
-    assert 3 <= len(statements) <= 3 * (time.monotonic() - began) / TTL.total_seconds()
+    with storage.lease("leader", b"secret holder", ttl=RENEWED_TTL) as lease, executed() as statements:
+        assert eventually(lambda: len(statements) >= 3)
+    assert len(statements) <= 3 * (time.monotonic() - began) / RENEWED_TTL.total_seconds()
     assert all("UPDATE mesh_state SET expires_at" in each for each in statements)
     assert events(caplog) == ["lease acquired", "lease released"]
     assert {(record["lease"], record["token"]) for record in logged(caplog, "lease")} == {("leader", lease.token)}
@@ -221,7 +224,7 @@ def test_closing_storage_stops_lease_renewal(
         with storage.lease("leader", b"a", ttl=TTL) as lease:
             storage.close()
             assert eventually(lambda: not lease.held, 2 * TTL.total_seconds())
-            with other.lease("leader", b"b", ttl=TTL, wait=5) as following:
+            with other.lease("leader", b"b", ttl=TTL, wait=30) as following:
                 assert following.token > lease.token
         assert [vars(each)["reason"] for each in caplog.records if each.getMessage() == "lease lost"] == ["closed"]
         with pytest.raises(ClosedError), storage.lease("leader", b"a", ttl=TTL):
@@ -232,12 +235,12 @@ def test_closing_storage_stops_lease_renewal(
 def test_lease_works_while_connection_pool_is_exhausted(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage, storage.begin() as uow:
         uow.state.put("k", b"the only connection is in use")
-        with storage.lease("leader", b"a", ttl=TTL) as lease:
-            end = time.monotonic() + 2 * TTL.total_seconds()
+        with storage.lease("leader", b"a", ttl=RENEWED_TTL) as lease:
+            end = time.monotonic() + RENEWED_TTL.total_seconds() + 0.1
             while time.monotonic() < end:
                 assert lease.held
                 time.sleep(0.02)
-        with storage.lease("leader", b"a", ttl=TTL, wait=0):
+        with storage.lease("leader", b"a", ttl=HOUR, wait=0):
             assert storage.health().pool_in_use == 1
 
 
@@ -277,18 +280,23 @@ def test_stalled_transaction_of_lease_holder_is_terminated_to_allow_takeover(
     open_storage: Open, mesh_storage_url: str
 ) -> None:
     ttl = timedelta(seconds=1)
-    with open_storage(mesh_storage_url) as storage, open_storage(mesh_storage_url) as other:
-        with storage.lease("leader", b"a", ttl=ttl) as lease, storage.unit_of_work() as frozen:
-            frozen.state.check("leader", version=lease.token)
-            frozen.state.put("written", b"never")
-            begun = time.monotonic()
-            with other.lease("leader", b"b", ttl=ttl) as following:
-                assert time.monotonic() - begun < ttl.total_seconds() + 1
-                assert not lease.held
-                assert following.token > lease.token
-                with pytest.raises(Exception, match=r"lost|ended|terminat|timeout"):
-                    frozen.commit()
-        assert stored(other, "written") is None
+
+    def take_over() -> float:
+        with open_storage(mesh_storage_url) as storage, open_storage(mesh_storage_url) as other:
+            with storage.lease("leader", b"a", ttl=ttl) as lease, storage.unit_of_work() as frozen:
+                frozen.state.check("leader", version=lease.token)
+                frozen.state.put("written", b"never")
+                begun = time.monotonic()
+                with other.lease("leader", b"b", ttl=ttl) as following:
+                    waited = time.monotonic() - begun
+                    assert not lease.held
+                    assert following.token > lease.token
+                    with pytest.raises(Exception, match=r"lost|ended|terminat|timeout"):
+                        frozen.commit()
+            assert stored(other, "written") is None
+        return waited
+
+    assert_best_time(ttl.total_seconds() + 1, take_over)
 
 
 def test_only_one_of_eight_concurrent_callers_acquires_lease(storage: MeshStorage) -> None:

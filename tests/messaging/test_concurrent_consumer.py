@@ -110,7 +110,8 @@ def test_idle_consumers_share_one_poll_query_and_wake_on_commit() -> None:
         begun, asked = time.monotonic(), len(sent)
         assert eventually(lambda: len(sent) > asked + 4)
         # Without a shared poll, the five waiters would send five queries at the same time.
-        assert (time.monotonic() - begun > 0.5, mirror.age < 1.5) == (True, True)
+        assert time.monotonic() - begun > 0.5
+        assert eventually(lambda: is_quiet() and mirror.age < 1.5)
         storage.run(lambda uow: uow.runtime_config.put("k", 1))
         assert mirror.wait(10)
         send(storage, 1, delay=1.5)  # No transaction commits when the message becomes due or when the lease expires.

@@ -233,12 +233,12 @@ def test_batch_leases_are_still_extended_after_handler_acks_early(storage: MeshS
     def handle(uow: UnitOfWork, delivery: Delivery) -> None:
         uow.messages.ack(delivery)
         stop.set()
-        end = time.monotonic() + 1.5
+        end = time.monotonic() + 1.7
         while time.monotonic() < end:
             assert claim(storage) == []
 
     send(storage, 1, 2)
-    storage.consume("b", handle, batch=2, lease=timedelta(seconds=0.5), stop=stop)
+    storage.consume("b", handle, batch=2, lease=timedelta(seconds=1.5), stop=stop)
     assert ids(claim(storage)) == ["m-2"]
 
 
@@ -331,10 +331,10 @@ def test_serialization_failure_reruns_handler_without_counting_new_attempt(stora
 
 @pytest.mark.parametrize("key", [None, "k"])
 def test_worker_crash_counts_attempt_only_for_delivery_being_handled(
-    open_storage: Open, mesh_storage_url: str, key: str | None
+    open_storage: Open, mesh_storage_url: str, raw: Raw, key: str | None
 ) -> None:
     handled: list[tuple[str, int]] = []
-    given: dict[str, Any] = {"batch": 5, "max_attempts": 1, "lease": timedelta(seconds=0.3), "poll": 0.01}
+    given: dict[str, Any] = {"batch": 5, "max_attempts": 1, "poll": 0.01}
 
     def handle(_: UnitOfWork, delivery: Delivery) -> None:
         handled.append((delivery.message.id, delivery.attempts))
@@ -347,6 +347,7 @@ def test_worker_crash_counts_attempt_only_for_delivery_being_handled(
             send(storage, number, key=key and f"{key}{number}")
         with open_storage(mesh_storage_url) as ending:
             ending.consume("b", handle, **given)
+        raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE state = 'leased'")  # The leases expire.
         consume_all(storage, handle, **given)
         assert (dead(storage).message.id, dead(storage).reason) == ("m-2", "not acknowledged in 1 claims")
     assert handled == [(f"m-{number}", 1) for number in range(1, 6)]

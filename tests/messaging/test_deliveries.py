@@ -169,7 +169,7 @@ def test_settling_uses_stored_key_and_attempts_not_delivery_object_fields(
 
 def test_extend_prolongs_lease_and_keeps_token(storage: MeshStorage) -> None:
     send(storage, 1)
-    (delivery,) = claim(storage, lease=timedelta(seconds=5))
+    (delivery,) = claim(storage, lease=LEASE)
     (extended,) = settle(storage, "extend", [delivery], timedelta(hours=1))
     assert extended.token == delivery.token
     assert extended.leased_until - delivery.leased_until > timedelta(minutes=59)

@@ -24,7 +24,7 @@ RECEIVERS, KEYS, ROUNDS = ["b", "c"], [None, "k", "l"], 40
 
 @pytest.fixture
 def storage(mesh_storage_url: str) -> Iterator[MeshStorage]:
-    with opened(mesh_storage_url, lock_timeout=5, pool_size=8) as made:
+    with opened(mesh_storage_url, lock_timeout=25, pool_size=8) as made:
         yield made
 
 
@@ -109,7 +109,7 @@ def is_free_while_blocked(storage: MeshStorage, raw: Raw, work: Callable[[], obj
             raw.execute(f"SELECT FROM {lock} FOR UPDATE".encode())
             total = len(raw.execute(f"SELECT FROM {probe}".encode()).fetchall())
             working = threads.submit(work)
-            assert eventually(lambda: waiting(storage) == 1, 4)
+            assert eventually(lambda: waiting(storage) == 1, 20)
             free = raw.execute(f"SELECT FROM {probe} FOR UPDATE SKIP LOCKED".encode()).fetchall()
         working.result(30)
     return len(free) == total
@@ -166,7 +166,7 @@ def test_consumer_locks_current_and_next_delivery_in_id_order(storage: MeshStora
         with raw.transaction():
             raw.execute(f"SELECT FROM {delivery(1)} FOR UPDATE".encode())
             locked.set()
-            is_blocked = eventually(lambda: waiting(storage) == 1, 4)
+            is_blocked = eventually(lambda: waiting(storage) == 1, 20)
             free = raw.execute(f"SELECT FROM {delivery(2)} FOR UPDATE SKIP LOCKED".encode()).fetchall()
         working.result(30)
     assert (is_blocked, len(free)) == (True, 1)

@@ -35,7 +35,7 @@ def test_add_many_returns_nodes_in_input_order(uow: UnitOfWork) -> None:
 @pytest.mark.slow
 @given(texts=st.lists(st.none() | st.text(st.characters(min_codepoint=1, exclude_categories=["Cs"])), max_size=9))
 @example(["\\N", "\\.", "\\", "a\tb\nc\rd", "", None, "\x0b\x7f\u2028🕸", "\x1f\x1e"])
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_add_many_stores_special_characters_unchanged(uow: UnitOfWork, texts: list[str | None]) -> None:
     added = uow.nodes.add_many([NodeFactory.build(description=text) for text in texts])
     assert [uow.nodes.get(node.id).description for node in added] == [text or "" for text in texts]

@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -28,6 +28,7 @@ from tests.support.platforms import needs_linux
 from tests.support.postgres_servers import unused_port
 from tests.support.processes import eventually, sockets
 from tests.support.tcp_proxy import Relay
+from tests.support.timing import assert_best_time, measure
 
 Through = Callable[..., str]
 
@@ -67,10 +68,15 @@ def door(doors: list[Door]) -> Door:
 
 
 @pytest.fixture
-def frozen_port() -> Iterator[int]:
-    """Yield a port that accepts connections but never responds."""
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        yield listening.getsockname()[1]
+def frozen_host() -> Iterator[socket.socket]:
+    """Yield a listener that accepts connections but never responds."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener
+
+
+@pytest.fixture
+def frozen_port(frozen_host: socket.socket) -> int:
+    return frozen_host.getsockname()[1]
 
 
 @pytest.fixture
@@ -85,12 +91,15 @@ def through(mesh_storage_url: str) -> Through:
     return url
 
 
-@contextmanager
-def within(seconds: float, at_least: float = 0) -> Iterator[None]:
-    """Assert that the block takes at least `at_least` and less than `seconds` seconds."""
-    begun = time.monotonic()
-    yield
-    assert at_least <= time.monotonic() - begun < seconds
+def count_attempts(listener: socket.socket) -> int:
+    """Count the connections that were made to a listener that never responds, including those that are closed."""
+    listener.setblocking(False)
+    attempts = 0
+    with suppress(BlockingIOError):
+        while True:
+            listener.accept()[0].close()
+            attempts += 1
+    return attempts
 
 
 def put(storage: MeshStorage) -> None:
@@ -106,22 +115,33 @@ def connecting() -> list[threading.Thread]:
 def test_connect_timeout_covers_all_unresponsive_hosts_together(
     opens: Open, doors: list[Door], through: Through
 ) -> None:
+    def check_health() -> None:
+        health = storage.health()
+        assert (health.ok, health.connected) == (False, False)
+
+    def begin_with_timeout() -> None:
+        with pytest.raises(StorageTimeoutError) as late, storage.begin(timeout=1):
+            pass
+        assert late.value.retryable
+
+    def begin() -> None:
+        with pytest.raises(UnavailableError), storage.begin():
+            pass
+
+    def open_another() -> None:
+        with pytest.raises(UnavailableError), opens(url, connect_timeout=3):
+            pass
+
     url = through(*(each.port for each in doors))
     with opens(url, connect_timeout=3) as storage:
         put(storage)
         for each in doors:
             each.turn_deaf()
-        with within(2):
-            health = storage.health()
-        assert (health.ok, health.connected) == (False, False)
-        with within(1.5), pytest.raises(StorageTimeoutError) as late, storage.begin(timeout=1):
-            pass
-        assert late.value.retryable
-        with within(4), pytest.raises(UnavailableError), storage.begin():
-            pass
+        assert_best_time(2, lambda: measure(check_health))
+        assert_best_time(1.5, lambda: measure(begin_with_timeout))
+        assert_best_time(4, lambda: measure(begin))
     assert all(each.daemon for each in connecting())
-    with within(4), pytest.raises(UnavailableError), opens(url, connect_timeout=3):
-        pass
+    assert_best_time(4, lambda: measure(open_another))
 
 
 def give_up(where: Settings) -> None:
@@ -156,21 +176,26 @@ def test_abandoned_connection_attempt_closes_its_socket(
 
 @pytest.mark.extended
 def test_connect_skips_unresponsive_host_and_tries_it_last_next_time(
-    opens: Open, door: Door, frozen_port: int, through: Through
+    opens: Open, door: Door, frozen_host: socket.socket, frozen_port: int, through: Through
 ) -> None:
-    for at_least, seconds in ((1, 2), (0, 1)):
-        with within(seconds, at_least), opens(through(frozen_port, door.port), connect_timeout=2) as storage:
+    begun = time.monotonic()
+    for _ in range(2):
+        with opens(through(frozen_port, door.port), connect_timeout=2) as storage:
             put(storage)
+        assert time.monotonic() - begun >= 1
+    assert count_attempts(frozen_host) == 1
 
 
-def test_connect_starts_with_next_host_after_timed_out_attempt(door: Door, frozen_port: int, through: Through) -> None:
+def test_connect_starts_with_next_host_after_timed_out_attempt(
+    door: Door, frozen_host: socket.socket, frozen_port: int, through: Through
+) -> None:
     where = Settings(url=SecretStr(through(frozen_port, door.port)))
     with MeshStorage(where, open_server(where)) as storage:
         with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05):
             pass
         assert eventually(lambda: not connecting())
-        with within(2.5):
-            put(storage)
+        put(storage)
+    assert count_attempts(frozen_host) == 1
 
 
 @pytest.mark.extended
@@ -184,23 +209,27 @@ def test_connect_skips_unresponsive_address_of_multi_address_hostname(
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     where = Settings(url=SecretStr(through(door.port, host="db.test")), connect_timeout=2)
-    with socket.create_server(("127.0.0.2", door.port)):  # This address never responds.
-        for at_least, seconds in ((1, 2), (0, 1)):
-            with within(seconds, at_least), MeshStorage.open(settings=where) as storage:
+    with socket.create_server(("127.0.0.2", door.port)) as listener:  # This address never responds.
+        begun = time.monotonic()
+        for _ in range(2):
+            with MeshStorage.open(settings=where) as storage:
                 put(storage)
+            assert time.monotonic() - begun >= 1
+        assert count_attempts(listener) == 1
 
 
 @pytest.mark.extended
 def test_connect_skips_unresponsive_host_listed_in_service_file(
-    door: Door, frozen_port: int, through: Through, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    door: Door, frozen_host: socket.socket, through: Through, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there = conninfo_to_dict(through(frozen_port, door.port))
+    there = conninfo_to_dict(through(frozen_host.getsockname()[1], door.port))
     file = tmp_path / "services"
     file.write_text("[mesh]\n" + "".join(f"{name}={value}\n" for name, value in there.items()))
     monkeypatch.setenv("PGSERVICEFILE", str(file))
     where = Settings(url=SecretStr("postgresql://?service=mesh"), connect_timeout=2)
-    with within(2), MeshStorage.open(settings=where) as storage:
+    with MeshStorage.open(settings=where) as storage:
         put(storage)
+    assert count_attempts(frozen_host) == 1
 
 
 @pytest.mark.extended
@@ -210,30 +239,35 @@ def test_connect_keeps_waiting_for_slow_host_while_trying_others(
     """The first host exceeds its share of the timeout, but the other hosts refuse the connection or do not respond."""
     where = Settings(url=SecretStr(through(door.port, frozen_port, unused_port())), connect_timeout=3)
     door.cut()
+    begun = time.monotonic()
     threading.Timer(1.5, door.mend).start()
-    with within(3, at_least=1.4), MeshStorage(where, open_server(where)) as storage:
+    with MeshStorage(where, open_server(where)) as storage:
         put(storage)
+    assert time.monotonic() - begun >= 1.4
 
 
 def test_timeout_covers_slow_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_up = threading.Event()
+    has_returned = threading.Event()
 
     def look_up(*_: object, **__: object) -> list[tuple[object, ...]]:
-        looked_up.wait(10)
+        looked_up.wait(30)
+        has_returned.set()
         raise socket.gaierror
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    where = Settings(url=SecretStr("postgresql://db.test/mesh"))
+    where = Settings(url=SecretStr("postgresql://db.test/mesh"), connect_timeout=60)
     with MeshStorage(where, open_server(where)) as storage:
-        with within(2), pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5):
+        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5):
             pass
+        assert not has_returned.is_set()
         looked_up.set()
         with pytest.raises(UnavailableError, match=r"db\.test"), storage.begin():
             pass
 
 
 def test_connect_deadline_is_cleared_after_connecting(mesh_storage_url: str) -> None:
-    arguments = connect_arguments(Settings(url=SecretStr(mesh_storage_url), connect_timeout=2))
+    arguments = connect_arguments(Settings(url=SecretStr(mesh_storage_url), connect_timeout=30))
     for engine in (create_engine(arguments), runner.create_engine(arguments)):
         for _ in range(2):
             with engine.connect() as connection:

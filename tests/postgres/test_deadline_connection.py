@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import psycopg
 import pytest
@@ -18,6 +19,7 @@ from mesh_storage.aio.postgres.deadline_connection import AsyncDeadlineConnectio
 from mesh_storage.sync.postgres import deadline_connection
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
+from tests.support.timing import assert_best_time
 
 
 @pytest.fixture
@@ -40,15 +42,16 @@ def test_psycopg_wait_function_signatures_are_unchanged(ours: type, theirs: type
 
 @pytest.mark.extended
 def test_response_timeout_applies_to_each_statement_separately(connection: DeadlineConnection) -> None:
-    connection.response_timeout = 0.5
-    for _ in range(3):
-        connection.execute("SELECT pg_sleep(0.3)")
+    connection.response_timeout = 0.7
+    for _ in range(15):
+        connection.execute("SELECT pg_sleep(0.05)")
     with pytest.raises(psycopg.errors.QueryCanceled):
         connection.execute("SELECT pg_sleep(30)")
 
 
-@pytest.mark.parametrize("silent", [False, True])
-def test_keyboard_interrupt_aborts_query_within_one_second(connection: DeadlineConnection, silent: bool) -> None:
+def interrupt_query(connection: DeadlineConnection, *, silent: bool) -> float:
+    """Send SIGINT during a query, and return the seconds until KeyboardInterrupt is raised."""
+
     def interrupt() -> None:
         active = "SELECT FROM pg_stat_activity WHERE pid = %s AND state = 'active'"
         while not observer.execute(active, [pid]).fetchall():
@@ -69,12 +72,22 @@ def test_keyboard_interrupt_aborts_query_within_one_second(connection: DeadlineC
         try:
             with pytest.raises(KeyboardInterrupt):
                 connection.execute("SELECT pg_sleep(30)")
-            assert time.monotonic() - times[0] < 1
+            waited = time.monotonic() - times[0]
         finally:
             thread.join()
             os.kill(pid, signal.SIGCONT)
     assert connection.cancelled
     assert bool(connection.closed) == silent
+    return waited
+
+
+@pytest.mark.parametrize("silent", [False, True])
+def test_keyboard_interrupt_aborts_query_within_one_second(mesh_storage_url: str, silent: bool) -> None:
+    def attempt() -> float:
+        with closing(DeadlineConnection.connect(mesh_storage_url, autocommit=True)) as connection:
+            return interrupt_query(connection, silent=silent)
+
+    assert_best_time(1, attempt)
 
 
 @pytest.mark.parametrize("by_itself_ms", [0, 1, 30_000])

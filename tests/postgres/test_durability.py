@@ -29,6 +29,7 @@ from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres_servers import reconfigure
 from tests.support.processes import eventually
+from tests.support.timing import warm_up
 
 pytestmark = pytest.mark.slow
 
@@ -102,6 +103,7 @@ def preset(admin: Admin, *changes: str) -> Generator[None]:
 
 def test_timeout_waiting_for_standby_reports_local_commit(opens: Open, url: str) -> None:
     with opens(url) as storage:
+        warm_up(storage)
         with pytest.raises(StorageTimeoutError, match="standby") as error, storage.begin(timeout=0.5) as uow:
             uow.state.put("timeout", b"v")
         assert (error.value.committed, error.value.retryable) == ("locally", False)
@@ -133,6 +135,7 @@ def test_run_does_not_retry_locally_committed_transaction(opens: Open, url: str)
 
     with opens(url) as storage:
         for limit in ({"timeout": 0.3}, {"within": 0.5}):
+            warm_up(storage)
             with pytest.raises(StorageTimeoutError):
                 storage.run(work, **limit)
     assert len(calls) == 2
@@ -260,6 +263,6 @@ def test_commit_skips_standby_when_role_sets_synchronous_commit_local(url: str, 
     with (
         preset(admin, "ALTER ROLE postgres SET synchronous_commit = local"),
         MeshStorage.open(url) as storage,
-        storage.begin(timeout=5) as uow,
+        storage.begin(timeout=30) as uow,
     ):
         put(uow)

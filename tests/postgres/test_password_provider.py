@@ -83,12 +83,13 @@ def account(empty):
     return empty
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_pool_replica_lease_and_gauges_follow_a_changing_password(opens, account):
     recorder = Recorder()
     options = {"password_provider": account.read_token, "replica_url": account.url_of(account.servers.standbys[0])}
     with (
         opens(account.url, recorder.telemetry(statistics=True), password="outdated", **options) as storage,  # noqa: S106
-        storage.lease("leader", b"a", ttl=3) as lease,
+        storage.lease("leader", b"a", ttl=600) as lease,
     ):
 
         def reads_from_replica():

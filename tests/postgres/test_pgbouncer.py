@@ -163,7 +163,7 @@ def test_settings_are_applied_per_transaction_and_do_not_leak_through_pgbouncer(
                 uow.state.get("relaxed")
                 uow.rollback()
                 assert asked(uow, *names) == ["30s", "10s", "1min", "UTC"]
-            with pytest.raises(ZeroDivisionError), other.begin(timeout=5) as uow, uow.savepoint():
+            with pytest.raises(ZeroDivisionError), other.begin(timeout=30) as uow, uow.savepoint():
                 uow.state.delete("relaxed")
                 raise ZeroDivisionError
             assert leaked() == clean

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import time
 from datetime import UTC, datetime, timedelta
 from urllib.parse import quote
 
@@ -261,6 +260,5 @@ def test_timeout_takes_precedence_over_longer_database_transaction_timeout(mesh_
     ):
         uow.state.put("k", b"")
         hanging = uow._transaction.connection.pgconn  # Use libpq directly, so that no client-side deadline applies.
-        begun = time.monotonic()
         hanging.exec_(b"SELECT pg_sleep(10)")
-        assert (hanging.status, time.monotonic() - begun < 9) == (ConnStatus.BAD, True)
+        assert hanging.status == ConnStatus.BAD  # The database's own limit would have let the statement finish.

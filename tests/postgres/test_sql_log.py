@@ -43,7 +43,9 @@ def test_log_contains_no_values(storage, log):
     assert "47110" not in log.text
 
 
-@settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    derandomize=True, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+)
 @given(values=st.lists(st.text("'\"\\$-/*e1 \n"), min_size=1))
 def test_log_masks_any_quoted_literal(log, values):
     log_statement("SELECT " + ", ".join(Literal(value).as_string() for value in values) + ' FROM "it\'s", t1')

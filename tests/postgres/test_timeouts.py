@@ -63,7 +63,7 @@ def test_interrupt_while_waiting_for_pool_does_not_leak_connection(mesh_storage_
             with pytest.raises(KeyboardInterrupt), storage.begin():
                 pass
             timer.join()
-        with storage.begin(timeout=5) as uow:
+        with storage.begin(timeout=30) as uow:
             uow.state.put("k", b"v")
 
 

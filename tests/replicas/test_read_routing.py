@@ -308,4 +308,4 @@ def test_closing_storage_closes_replica_connections(servers: Replication, opens:
         with pytest.raises(InvalidInputError):
             read(storage, after="")
     for standby in servers.standbys:
-        assert eventually(lambda standby=standby: execute(standby, sessions) == [(0,)], 5)
+        assert eventually(lambda standby=standby: execute(standby, sessions) == [(0,)])

@@ -133,10 +133,11 @@ def test_invalid_field_value_is_rejected_before_reaching_server(shared: MeshStor
 
 
 def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
-    # Wait until 0.6 s past a full second, when rounding and rounding down give different results.
-    time.sleep((0.6 - time.time()) % 1)
     with shared.unit_of_work() as uow:
-        now = uow.session.execute(text("SELECT extract(epoch FROM now())")).scalar_one()
+        # Begin in the second half of a second, when rounding and rounding down give different results.
+        while (now := uow.session.execute(text("SELECT extract(epoch FROM now())")).scalar_one()) % 1 <= 0.5:
+            uow.rollback()
+            time.sleep(0.05)
         messages = [Message(id=str(number), from_node="a", to_node="b", content=b"") for number in range(5)]
         uow.messages.store(messages[0])
         uow.messages.store_many([messages[1]])
@@ -145,7 +146,6 @@ def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
         uow.session.add(messages[4])
         uow.session.flush()
         assert {message.timestamp for message in uow.messages.page().items} == {math.floor(now)}
-        assert now % 1 > 0.5
 
 
 @pytest.mark.extended

@@ -294,8 +294,9 @@ def test_idle_consumer_of_1000_receivers_sends_few_statements_per_second(
 
 
 @pytest.mark.one_server
+@pytest.mark.usefixtures("frequent_renewals")
 def test_lease_renewal_takes_one_round_trip(wire: Wire, url: str) -> None:
-    with opener("sync") as opens, opens(url) as storage, storage.lease("renewed", b"", ttl=timedelta(seconds=0.3)):
+    with opener("sync") as opens, opens(url) as storage, storage.lease("renewed", b"", ttl=600):
         before = wire.cost()
         while (now := wire.cost()).round_trips < before.round_trips + 3:
             time.sleep(0.05)

@@ -184,8 +184,8 @@ def test_upgrade_rebuilds_invalid_index_left_by_killed_migration(legacy_url: str
         assert eventually(lambda: bool(rows(legacy_url, f"{INDEXING} AND phase = 'waiting for old snapshots'")))
         killed.kill()
         killed.communicate()
-        assert eventually(lambda: not rows(legacy_url, f"SELECT {TURNS}"), 5), "the lock of the dead migrator stays"
-        assert eventually(lambda: not rows(legacy_url, INDEXING), 10), "the statement of the dead migrator goes on"
+        assert eventually(lambda: not rows(legacy_url, f"SELECT {TURNS}"), 30), "the lock of the dead migrator stays"
+        assert eventually(lambda: not rows(legacy_url, INDEXING), 30), "the statement of the dead migrator goes on"
         assert len(invalid(legacy_url)) == 1
         holder.rollback()
     run_alembic(legacy_url, "upgrade", "head")

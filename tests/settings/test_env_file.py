@@ -18,7 +18,10 @@ QUOTED = PASSWORD.replace("\\", "\\\\")
 CLEAN = f"# the mesh\n\nMESH_STORAGE_URL=postgresql://db/mesh\nMESH_STORAGE_PASSWORD='{QUOTED}'\nOTHER=\"1\n2\"\n"
 
 quick = settings(
-    derandomize=True, database=None, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    derandomize=True,
+    database=None,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 
 

@@ -114,7 +114,9 @@ def test_uppercase_environment_variable_wins_over_other_spellings(monkeypatch: p
     assert Settings().user == "upper"
 
 
-@settings(derandomize=True, database=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    derandomize=True, database=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+)
 @given(
     st.sampled_from([name.upper() for name in Settings.model_fields]),
     st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]))

@@ -165,11 +165,12 @@ def test_garbage_collected_lease_is_no_longer_renewed(storage: MeshStorage, raw:
     assert len(background()) == 1
     del lease
     gc.collect()
-    with storage.lease("leader", b"b", ttl=HOUR, wait=TTL.total_seconds() + 1):
+    with storage.lease("leader", b"b", ttl=HOUR, wait=30):
         assert holders(raw) == [b"b"]
     assert eventually(lambda: background() == [])
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_forked_child_neither_holds_nor_releases_parent_lease(storage: MeshStorage, raw: Raw) -> None:
     def leave() -> bool:
         held = lease.held
@@ -177,9 +178,10 @@ def test_forked_child_neither_holds_nor_releases_parent_lease(storage: MeshStora
         return not held
 
     with ExitStack() as stack:
-        lease = stack.enter_context(storage.lease("leader", b"parent", ttl=TTL))
+        lease = stack.enter_context(storage.lease("leader", b"parent", ttl=HOUR))
         assert holds_in_a_child(leave)
-        time.sleep(TTL.total_seconds())
+        expiry = storage.state.get("leader").expires_at
+        assert eventually(lambda: storage.state.get("leader").expires_at > expiry)
         assert lease.held
         assert holders(raw) == [b"parent"]
 
@@ -272,7 +274,7 @@ def test_mirror_thread_ends_promptly_with_block(storage: MeshStorage) -> None:
         assert len(background()) == 1
         begun = time.monotonic()
     assert background() == []
-    assert time.monotonic() - begun < 5
+    assert time.monotonic() - begun < 30, "it waited for the next poll"
 
 
 def test_mirror_wait_reports_changes_made_while_thread_was_busy(storage: MeshStorage) -> None:

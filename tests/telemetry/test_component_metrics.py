@@ -162,14 +162,15 @@ def test_lease_held_metric_tracks_each_lease_by_name(measured: MeshStorage, reco
     assert recorder.points("mesh_storage.lease.lost") == []
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_lost_leases_are_counted_by_reason(measured: MeshStorage, recorder: Recorder, mesh_storage_url: str) -> None:
-    with measured.lease("leader", b"a", ttl=timedelta(seconds=0.3)) as lease:
+    with measured.lease("leader", b"a", ttl=600) as lease:
         with psycopg.connect(mesh_storage_url, autocommit=True) as raw:
             raw.execute("DELETE FROM mesh_state")
         assert eventually(lambda: not lease.held)
         assert eventually(lambda: recorder.points("mesh_storage.lease.lost") != [])
         assert recorder.by("mesh_storage.lease.held", "mesh_storage.lease.name") == {"leader": 0}
-    with measured.lease("other", b"a", ttl=timedelta(seconds=0.3)):
+    with measured.lease("other", b"a", ttl=600):
         measured.close()
         assert eventually(lambda: sum(recorder.by("mesh_storage.lease.lost").values()) == 2)
     assert recorder.by("mesh_storage.lease.lost", "mesh_storage.lease.name", "mesh_storage.lease.reason") == {

@@ -120,8 +120,9 @@ def test_consumer_handles_and_extends_deliveries_as_its_tenant(storage, raw, con
     assert raw.execute("SELECT message_id FROM mesh_deliveries").fetchall() == [("blue/1",)]
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_lease_is_renewed_as_its_tenant(storage):
-    with acting_as("red"), storage.lease("red/leader", b"me", ttl=1.5) as lease:
+    with acting_as("red"), storage.lease("red/leader", b"me", ttl=600) as lease:
         first = storage.state.get("red/leader").expires_at
         assert eventually(lambda: storage.state.get("red/leader").expires_at > first)
         with storage.begin(lease=lease) as uow:

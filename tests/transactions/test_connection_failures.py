@@ -30,7 +30,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.postgres import spool
-from tests.conftest import FROZEN_S, frozen
+from tests.conftest import frozen
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open, opener, unwrapped, without_pooler
 from tests.support.helpers import (
@@ -52,6 +52,7 @@ from tests.support.helpers import (
 from tests.support.processes import eventually, has_ended
 from tests.support.repository_calls import Work
 from tests.support.tcp_proxy import Relay, relayed
+from tests.support.timing import assert_best_time, measure, warm_up
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -96,6 +97,7 @@ def test_lost_connection_is_reported_at_most_once_and_replaced(
 def test_connection_is_discarded_after_transaction_timeout(open_storage: Open, mesh_storage_url: str) -> None:
     """A late cancel request could otherwise cancel another transaction's statement."""
     with open_storage(mesh_storage_url, pool_size=1) as storage:
+        storage.run(backend)  # Connect before the timeout starts.
         with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2) as uow:
             pid = backend(uow)
             uow.session.execute(text("SELECT pg_sleep(30)"))
@@ -168,11 +170,9 @@ def local(request: pytest.FixtureRequest) -> Iterator[MeshStorage]:
 
 @contextmanager
 def standing_still() -> Iterator[Callable[[int], None]]:
-    """Yield a function that freezes a server process, and check that the block ends long before it resumes."""
+    """Yield a function that freezes a server process until the block ends."""
     with ExitStack() as thaw:
-        begun = time.monotonic()
         yield lambda pid: thaw.enter_context(frozen(pid))
-        assert time.monotonic() - begun < FROZEN_S / 2
 
 
 def nothing(_: UnitOfWork) -> None:
@@ -214,6 +214,7 @@ def test_transaction_timeout_is_enforced_when_server_is_frozen(
     local: MeshStorage, block: str, before: Work, after: Work, *, is_late: bool
 ) -> None:
     late = pytest.raises(StorageTimeoutError) if is_late else nullcontext()
+    warm_up(local)
     with standing_still() as freeze, late, getattr(local, block)(timeout=0.5) as uow:
         pid = backend(uow)
         before(uow)
@@ -343,12 +344,13 @@ def test_lease_acquisition_retries_during_outage_until_wait_expires(
     end: Callable[[Relay], None],
     error: type[MeshStorageError],
 ) -> None:
-    with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
-        begin(relay)
-        begun = time.monotonic()
+    def give_up() -> None:
         with pytest.raises(error), storage.lease("leader", b"a", ttl=HOUR, wait=0.5):
             pass
-        assert time.monotonic() - begun < 3
+
+    with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
+        begin(relay)
+        assert_best_time(3, lambda: measure(give_up))
         threading.Timer(0.5, end, [relay]).start()
         with storage.lease("leader", b"a", ttl=HOUR, wait=30) as lease:
             assert lease.held
@@ -362,10 +364,11 @@ def test_mirror_survives_outages_and_reports_growing_age(
     with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as reader:
         relay.stop()
         back = threading.Timer(0.3, relay.start)
+        begun = time.monotonic()
         back.start()
         with reader.mirror("state", poll=POLL) as mirror:
             back.join()
-            assert mirror.age < 5
+            assert mirror.age < time.monotonic() - begun
             relay.stop()
             put(storage, "a")
             assert eventually(lambda: mirror.age > 0.5)

@@ -162,9 +162,9 @@ def test_timeout_option_limits_lock_waits_and_total_transaction_time(storage: Me
 
 
 def test_timeout_option_works_with_empty_or_already_committed_transaction(storage: MeshStorage) -> None:
-    with storage.begin(timeout=5):
+    with storage.begin(timeout=30):
         pass
-    with storage.begin(timeout=5) as uow:
+    with storage.begin(timeout=30) as uow:
         uow.state.put("k", b"")
         uow.commit()
     assert stored(storage) == ["k"]
