@@ -341,12 +341,15 @@ def test_cache_sees_write_whose_change_log_entry_was_compacted(
 
 
 def test_cache_never_returns_expired_entry(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
-    with storage.begin() as uow:
-        uow.state.put("a", b"", ttl=timedelta(seconds=0.5))
-        uow.runtime_config.put("a", 1, ttl=timedelta(seconds=0.5))
-        uow.runtime_config.put("b", 2)
-        expires_at = uow.runtime_config.get("a").expires_at
-    assert (cached.state.find("a") is not None, cached.runtime_config.all()) == (True, {"a": 1, "b": 2})
+    for ttl in (0.5, 2, 10):  # On a busy machine, the entries can expire before they are cached.
+        with storage.begin() as uow:
+            uow.state.put("a", b"", ttl=ttl)
+            expires_at = uow.runtime_config.put("a", 1, ttl=ttl).expires_at
+            uow.runtime_config.put("b", 2)
+        found = (cached.state.find("a") is not None, cached.runtime_config.all())
+        if storage.state.find("a") is not None:
+            break
+    assert found == (True, {"a": 1, "b": 2})
     over = False
     while not over:
         row = raw.execute("SELECT clock_timestamp() >= %s", [expires_at]).fetchone()

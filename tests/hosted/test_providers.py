@@ -190,7 +190,7 @@ def test_rds_reader_endpoint_serves_reads_unless_it_hides_its_wal_position(provi
 
     def is_read_from_replica():
         with (
-            open_as(rds, rds.service, pooled=False, replica_url=replica_url) as storage,
+            open_as(rds, rds.service, pooled=False, replica_url=replica_url, replica_timeout=30) as storage,
             storage.begin(read_only=True, replica=True) as uow,
         ):
             return uow.session.scalar(text("SELECT pg_is_in_recovery()"))

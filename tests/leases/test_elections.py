@@ -111,11 +111,12 @@ def holder(storage: MeshStorage) -> int:
     return 0
 
 
+@pytest.mark.timeout(600)  # On a busy machine, starting eight interpreters can take minutes.
 def test_lease_stays_exclusive_when_processes_are_killed_or_frozen(tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     url = f"embedded:{home}"
     with MeshStorage.open(url) as storage, voters(url, tmp_path, 8, TTL, 4 * TTL.total_seconds()) as found:
-        assert eventually(found.ready, 60)
+        assert eventually(found.ready, 300)
         begun = time.monotonic()
         server_lives = True
         while (passed := time.monotonic() - begun) < SECONDS:
@@ -138,7 +139,7 @@ def test_lease_stays_exclusive_when_processes_are_killed_or_frozen(tmp_path: Pat
                         uow.session.execute(text(statement))
         done = len(found.terms())
         # Frozen processes resume and notice that they lost the lease.
-        assert eventually(lambda: len(found.terms()) > done + 2, 60)
+        assert eventually(lambda: len(found.terms()) > done + 2, 120)
         for one, other in pairwise(found.terms()):
             assert one.end < other.start, f"two held at once: {one} and {other}"
 

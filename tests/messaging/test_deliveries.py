@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import pickle
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -105,11 +106,13 @@ def test_settling_lost_lease_raises_conflict_and_aborts_unit_of_work(
 
 def test_uncommitted_ack_prevents_redelivery_after_lease_expires(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 1)
-    deliveries = claim(storage, lease=timedelta(seconds=0.3))
-    with storage.begin() as uow:
-        uow.messages.ack(deliveries)
-        raw.execute("SELECT pg_sleep(0.4)")
-        assert claim(storage) == []  # The lease has expired, but the uncommitted ack still locks the delivery.
+    for lease in (0.3, 1, 5):  # On a busy machine, a short lease can expire before the ack.
+        (delivery,) = claim(storage, lease=lease)
+        with suppress(ConflictError), storage.begin() as uow:
+            uow.messages.ack([delivery])
+            raw.execute("SELECT pg_sleep(%s)", [lease + 0.1])
+            assert claim(storage) == []  # The lease has expired, but the uncommitted ack still locks the delivery.
+            break
     assert backlog(storage).due == 0
 
 

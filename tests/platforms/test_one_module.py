@@ -15,6 +15,7 @@ PACKAGE = Path(mesh_storage.__file__).parent
 WITHOUT_POSIX = """
 import asyncio, os, select, sys
 import alembic.command, concurrent.futures.thread, psycopg, pydantic_settings, sqlalchemy.orm
+asyncio.new_event_loop().close()  # Python 3.14 chooses the kind of loop by sys.platform on first use.
 del os.register_at_fork, os.fork, select.poll
 sys.modules["fcntl"] = sys.modules["pwd"] = None
 sys.platform = "win32"

@@ -19,6 +19,7 @@ from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.sync.postgres.transaction import Transaction
 from tests.postgres.conftest import setting
 from tests.support.processes import eventually
+from tests.support.timing import warm_up
 
 
 def opened(url: str, **settings: Any) -> MeshStorage:
@@ -87,6 +88,7 @@ def limits_in(uow: UnitOfWork) -> list[str]:
 @pytest.mark.parametrize("timeout", [10, 0.9])
 def test_unit_of_work_timeout_does_not_relax_timeouts_from_settings(mesh_storage_url: str, timeout: float) -> None:
     with opened(mesh_storage_url, statement_timeout=0.2, idle_in_transaction_timeout=0.6) as storage:
+        warm_up(storage)
         with pytest.raises(StorageTimeoutError) as error, storage.begin(timeout=timeout) as uow:
             uow.state.put("k", b"v")
             uow.session.execute(text("SELECT pg_sleep(30)"))
