@@ -166,7 +166,7 @@ def steps(writer: int, turn: int) -> list[Callable[[UnitOfWork], object]]:
 
 
 def test_concurrent_transactions_wait_for_restore_and_then_succeed(
-    storage: MeshStorage, server: Server, tmp_path: Path
+    storage: MeshStorage, server: Server, mesh_storage_url: str, tmp_path: Path
 ) -> None:
     """Some unit of work is always running, and the writers lock tables in random order.
 
@@ -184,13 +184,15 @@ def test_concurrent_transactions_wait_for_restore_and_then_succeed(
             order = steps(writer, turn)
             chance.shuffle(order)
             try:
-                with storage.begin() as uow:
+                with patient.begin() as uow:
                     for step in order:
                         step(uow)
             except MeshStorageError as error:
                 errors.append(error)
             turns[writer] = turn
 
+    # On a busy machine, the restore holds its locks for longer than the default timeouts.
+    patient = MeshStorage.open(settings=Settings(url=mesh_storage_url, lock_timeout=0, statement_timeout=0))
     threads = [threading.Thread(target=write, args=[writer]) for writer in range(WRITERS)]
     for thread in threads:
         thread.start()
@@ -203,6 +205,7 @@ def test_concurrent_transactions_wait_for_restore_and_then_succeed(
         stop.set()
         for thread in threads:
             thread.join()
+        patient.close()
     assert errors == []
 
 

@@ -15,7 +15,7 @@ import psycopg
 import pytest
 from sqlalchemy import event
 
-from mesh_storage import Delivery, MeshStorage, Message
+from mesh_storage import Delivery, MeshStorage, Message, Settings
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from tests.support.helpers import executed, send
 from tests.support.processes import ROOT, eventually
@@ -76,7 +76,9 @@ def test_consume_runs_1000_concurrent_handlers_on_ten_connections(storage: MeshS
             if done.total() == 2 * len(fleet):
                 stop.set()
 
-        async with AsyncMeshStorage.open(mesh_storage_url) as crowded, asyncio.timeout(120):
+        # A handler that timed out waiting for a connection would be retried, and wait at the barrier alone.
+        settings = Settings(url=mesh_storage_url, pool_timeout=120)
+        async with AsyncMeshStorage.open(settings=settings) as crowded, asyncio.timeout(120):
             event.listen(crowded._pool._engine, "connect", lambda connection, _: opened.append(connection))
             await crowded.consume(fleet, handle, concurrency=len(fleet), lease=600, stop=stop)
 
