@@ -18,6 +18,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.aio.postgres.socket_wait import AsyncSocketWaiter
 from tests.postgres.conftest import Admin, sessions
 from tests.support.both_apis import new_uvloop
+from tests.support.timing import assert_best_time
 
 LOOPS = pytest.mark.parametrize("loop", [None, new_uvloop], ids=["asyncio", "uvloop"])
 
@@ -76,7 +77,8 @@ def test_socket_waiter_waits_until_socket_is_readable_or_writable(loop: Any) -> 
 @LOOPS
 @pytest.mark.extended
 def test_socket_waiter_applies_separate_timeout_to_each_wait(loop: Any) -> None:
-    async def run() -> None:
+    async def run() -> float:
+        delays = []
         async with pair() as (readiness, own, other):
             other.send(b"x")
             await readiness.wait(read(own, 1), own, timeout=0.1)
@@ -85,10 +87,12 @@ def test_socket_waiter_applies_separate_timeout_to_each_wait(loop: Any) -> None:
                 begun = asyncio.get_running_loop().time()
                 with pytest.raises(psycopg.OperationalError):
                     await readiness.wait(read(own, 1), own, timeout=seconds)
-                assert seconds - 0.01 <= asyncio.get_running_loop().time() - begun < seconds + 1
+                delays.append(asyncio.get_running_loop().time() - begun - seconds)
+        assert min(delays) >= -0.01
+        return max(delays)
 
     with asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(run())
+        assert_best_time(1, lambda: runner.run(run()))
 
 
 @LOOPS

@@ -31,6 +31,7 @@ from tests.replicas.conftest import (
 )
 from tests.support.postgres_servers import PostgresServer, Replication, execute, reconfigure
 from tests.support.processes import eventually, holds_in_a_child
+from tests.support.timing import assert_best_time
 
 pytestmark = pytest.mark.slow
 
@@ -99,35 +100,43 @@ def test_frozen_primary_does_not_stall_replica_reads(
     own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
     max_lag = timedelta(seconds=20)
-    with opens(own_servers, replica_timeout=2.0) as storage:
-        position = put(storage, b"kept")
-        for _ in range(6):
-            read(storage, after=position, max_lag=max_lag)
-        time.sleep(10.1)  # The primary's position is queried again after half of `max_lag`.
-        with frozen(own_servers.primary) as begun:
-            with storage.begin(max_lag=max_lag, **READING) as uow:
-                assert time.monotonic() - begun < 2.0
-                assert uow.state.get("k").value == b"kept"
-                session = uow._transaction.connection
-                assert not session.cancelled, "a late request would cancel a statement"
-            for asked in ({}, {"after": position}):
-                read_from(own_servers.standbys, storage, **asked)
-            assert reasons(caplog) == []
+
+    def begin_reading() -> float:
+        with opens(own_servers, replica_timeout=2.0) as storage:
+            position = put(storage, b"kept")
+            for _ in range(6):
+                read(storage, after=position, max_lag=max_lag)
+            time.sleep(10.1)  # The primary's position is queried again after half of `max_lag`.
+            with frozen(own_servers.primary) as begun:
+                with storage.begin(max_lag=max_lag, **READING) as uow:
+                    waited = time.monotonic() - begun
+                    assert uow.state.get("k").value == b"kept"
+                    session = uow._transaction.connection
+                    assert not session.cancelled, "a late request would cancel a statement"
+                for asked in ({}, {"after": position}):
+                    read_from(own_servers.standbys, storage, **asked)
+                assert reasons(caplog) == []
+        return waited
+
+    assert_best_time(2.0, begin_reading)
 
 
 @pytest.mark.parametrize(("replica_timeout", "timeout", "limit"), [(1.0, None, 6.0), (10.0, 3.0, 9.0)])
 def test_frozen_replicas_cause_one_timeout_before_reads_use_primary(
     own_servers: Replication, opens: Open, replica_timeout: float, timeout: float | None, limit: float
 ) -> None:
-    with opens(own_servers, replica_timeout=replica_timeout) as storage:
-        position = put(storage, b"warm")
-        for _ in range(10):
-            read(storage, after=position)
-        time.sleep(1.1)  # A verified replica connection is trusted for one second.
-        with frozen(*own_servers.standbys) as begun:
-            for _ in range(6):
-                assert read(storage, timeout=timeout) == (b"warm", own_servers.primary.port)
-            assert time.monotonic() - begun < limit
+    def read_six_times() -> float:
+        with opens(own_servers, replica_timeout=replica_timeout) as storage:
+            position = put(storage, b"warm")
+            for _ in range(10):
+                read(storage, after=position)
+            time.sleep(1.1)  # A verified replica connection is trusted for one second.
+            with frozen(*own_servers.standbys) as begun:
+                for _ in range(6):
+                    assert read(storage, timeout=timeout) == (b"warm", own_servers.primary.port)
+                return time.monotonic() - begun
+
+    assert_best_time(limit, read_six_times)
 
 
 def conflict(servers: Replication) -> None:

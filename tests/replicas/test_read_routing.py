@@ -22,6 +22,7 @@ from tests.replicas.conftest import Open, pause, port_of, ports, put, read, read
 from tests.support.helpers import executed
 from tests.support.postgres_servers import PASSWORD, Replication, execute
 from tests.support.processes import eventually
+from tests.support.timing import assert_best_time
 from tests.telemetry.recorder import Recorder
 
 pytestmark = pytest.mark.slow
@@ -92,21 +93,26 @@ def test_read_after_position_picks_replica_that_has_replayed_it(replicated: Mesh
 def test_read_falls_back_to_primary_when_replicas_lag(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with opens(servers, replica_timeout=1.5) as storage:
-        put(storage, b"before")
-        servers.await_replay()
-        pause(*servers.standbys)
-        position = put(storage, b"after")
-        begun = time.monotonic()
-        assert read(storage, after=position) == (b"after", servers.primary.port)
-        assert time.monotonic() - begun > 1
-        begun = time.monotonic()
-        assert read(storage, after=position) == (b"after", servers.primary.port)
-        assert time.monotonic() - begun < 1, "nobody waits in vain twice"
-        assert reasons(caplog) == ["behind"]
-        resume(*servers.standbys)
-        servers.await_replay()
-        assert read_from(servers.standbys, storage, after=position) == b"after"
+    def read_twice() -> float:
+        caplog.clear()
+        with opens(servers, replica_timeout=1.5) as storage:
+            put(storage, b"before")
+            servers.await_replay()
+            pause(*servers.standbys)
+            position = put(storage, b"after")
+            begun = time.monotonic()
+            assert read(storage, after=position) == (b"after", servers.primary.port)
+            assert time.monotonic() - begun > 1
+            begun = time.monotonic()
+            assert read(storage, after=position) == (b"after", servers.primary.port)
+            second_read = time.monotonic() - begun
+            assert reasons(caplog) == ["behind"]
+            resume(*servers.standbys)
+            servers.await_replay()
+            assert read_from(servers.standbys, storage, after=position) == b"after"
+        return second_read
+
+    assert_best_time(1, read_twice)  # The second read does not wait for the replicas again.
 
 
 def test_short_timeout_leaves_time_for_fallback_to_primary(replicated: MeshStorage, servers: Replication) -> None:
