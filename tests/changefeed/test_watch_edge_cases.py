@@ -70,6 +70,7 @@ def test_full_disk_during_watch_raises_error_and_keeps_connection_usable(
         assert uow.state.get("1").value == b"x" * 200
     assert raw.execute(
         "SELECT count(*) FROM pg_stat_activity WHERE state = 'active' AND datname = current_database()"
+        " AND backend_type = 'client backend'"  # Autovacuum may be processing the new rows.
     ).fetchone() == (1,)
 
 
