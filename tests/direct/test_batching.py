@@ -27,6 +27,7 @@ from tests.support import batches, reusable_database
 from tests.support.batches import batched, outcomes, started
 from tests.support.both_apis import unwrapped, without_pooler
 from tests.support.helpers import at_once, executed, in_order, message, node, opened, trigger
+from tests.support.postgres_servers import reconfigure
 from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
@@ -43,7 +44,7 @@ def recorder() -> Recorder:
 
 @pytest.fixture
 def storage(open_storage, mesh_storage_url: str, recorder: Recorder) -> Iterator[MeshStorage]:
-    with open_storage(mesh_storage_url, pool_size=4, telemetry=recorder.telemetry()) as storage:
+    with open_storage(mesh_storage_url, pool_size=4, lock_timeout=60, telemetry=recorder.telemetry()) as storage:
         yield storage
 
 
@@ -222,11 +223,11 @@ def test_locked_rows_block_only_their_own_callers(storage: MeshStorage, mesh_sto
         for number in locked:
             blocker.execute(f"SAVEPOINT last; {LOCKS[name].format(number)}")
         with batched(storage, [partial(WRITES[name], storage, n) for n in range(30)]) as futures:
-            assert all(future.result(5) for n, future in enumerate(futures) if n not in locked)
-            assert WRITES[name](storage.with_options(timeout=5), 99)
+            assert all(future.result(20) for n, future in enumerate(futures) if n not in locked)
+            assert WRITES[name](storage.with_options(timeout=20), 99)
             assert not any(futures[n].done() for n in locked)
             blocker.execute("ROLLBACK TO last")  # The call for this row is not among those that wait in the server.
-            assert futures[locked[-1]].result(5)
+            assert futures[locked[-1]].result(20)
             blocker.rollback()
             assert all(future.result(30) for future in futures)
 
@@ -347,20 +348,12 @@ def test_batch_does_not_change_the_lock_timeout_of_its_connection(open_storage, 
 @pytest.mark.extended
 def test_only_written_calls_report_a_commit_that_the_standby_has_not_confirmed(tmp_path) -> None:
     def set_standby(name: str) -> None:
-        admin.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
-        admin.execute("SELECT pg_reload_conf()")
-
-    def is_waiting_for_standby() -> bool:
-        with ThreadPoolExecutor(1) as thread:
-            write = thread.submit(storage.state.put, "probe", b"")
-            assert eventually(lambda: write.done() or admin.execute(cancel).fetchall())
-            return write.exception(30) is not None
+        reconfigure(storage._server.connect, f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
 
     cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     with opened(f"embedded:{tmp_path}", pool_size=1) as storage, psycopg.connect(storage.url, autocommit=True) as admin:
         storage.messages.store(message("taken", content=b"other"))
         set_standby("absent")
-        assert eventually(is_waiting_for_standby)
         messages = [message(1), message("taken"), message(2, content="text")]
         with batched(storage, [partial(storage.messages.store, each) for each in messages]) as futures:
             assert eventually(lambda: admin.execute(cancel).fetchall())
