@@ -53,7 +53,7 @@ EVENT_MEANINGS = {
     "private_polls": "Some [long polls](tenants.md#long-polls) cannot share a query.",
     "repair": "The database was repaired.",
     "replica": "A read fell back to the primary.",
-    "restore": "A backup was restored. Warns of everything that differs from the backup.",
+    "restore": "A backup was restored. Warns of skipped objects, defaulted columns and missing row-level security.",
     "retry": "A transaction or a lock is retried.",
     "rollback": "Only `session.commit()` was called, so nothing was stored.",
     "settings": "Unknown variables were ignored.",
