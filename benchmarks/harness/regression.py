@@ -133,7 +133,8 @@ class Side:
         except (EOFError, ConnectionError):
             raise SystemExit("the process of a release has exited: see its traceback above") from None
         if error:
-            raise self._error_type(error)
+            # A release that has opened and warmed up a workload supports it, so a later error is a failure.
+            raise (self._error_type if method is _Runner.open else RuntimeError)(error)
         return result
 
     def run_turn(self) -> Sample:

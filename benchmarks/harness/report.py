@@ -65,6 +65,11 @@ class Report:
             for name, change in self.changes.items()
             if change.verdict == "REGRESSION"
         ]
+        problems += [
+            f"possible regression against {self.against}: {name}; repeat it on an idle machine"
+            for name, change in self.changes.items()
+            if change.verdict == "inconclusive" and not self.quick
+        ]
         if self.unsupported and not self.changes:
             problems.append(f"{self.against} ran none of the workloads: pass another commit or '' as --against")
         if self.failures:

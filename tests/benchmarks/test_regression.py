@@ -57,7 +57,10 @@ def test_sides_alternate_between_turns_and_rounds() -> None:
 def test_report_fails_for_regressions_and_lists_unsupported_workloads() -> None:
     changes = {"get": Change(1, 2, 15, "inconclusive"), "put": Change(2, 2, 15, "REGRESSION")}
     report = Report.from_json(Report(against="abc", changes=changes, unsupported={"find": "TypeError"}).json())
-    assert report.find_problems() == ["regression against abc: put"]
+    assert report.find_problems() == [
+        "regression against abc: put",
+        "possible regression against abc: get; repeat it on an idle machine",
+    ]
     assert "abc cannot run find: TypeError" in report.format_changes()
     assert "ran none of the workloads" in replace(report, changes={}).find_problems()[0]
 
