@@ -31,6 +31,7 @@ from tests.aio.conftest import (
 from tests.conftest import FROZEN_S, frozen
 from tests.support.helpers import at_commit
 from tests.support.tcp_proxy import Relay, relayed
+from tests.support.timing import repeat_if_slow, within
 
 pytestmark = each_loop
 
@@ -379,6 +380,7 @@ async def undo(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("act", "timeout"), [(call, 0.5), (send_much, None), (pause, None), (undo, None)])
+@repeat_if_slow
 def test_task_cancellation_does_not_hang_when_server_is_frozen(run: Run, act: Any, timeout: float | None) -> None:
     async def main() -> None:
         def freeze(cancel_after: float) -> None:
@@ -386,7 +388,7 @@ def test_task_cancellation_does_not_hang_when_server_is_frozen(run: Run, act: An
             limit.reschedule(asyncio.get_running_loop().time() + cancel_after)
 
         async with AsyncMeshStorage.open("memory:") as storage:
-            with ExitStack() as thaw, pytest.raises(TimeoutError):
+            with within(3), ExitStack() as thaw, pytest.raises(TimeoutError):
                 async with asyncio.timeout(None) as limit, storage.begin(timeout=timeout) as uow:
                     pid = await uow.session.scalar(text("SELECT pg_backend_pid()"))
                     await act(uow, freeze)

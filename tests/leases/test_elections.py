@@ -149,6 +149,7 @@ def test_lease_of_failed_holder_is_taken_over_shortly_after_ttl(
     mesh_storage_url: str, tmp_path: Path, fate: str
 ) -> None:
     ttl = timedelta(seconds=1)
+    delay = random.uniform(0, 0.4)  # Make the holder fail at a random time between two renewals.
 
     def take_over() -> float:
         directory = Path(tempfile.mkdtemp(dir=tmp_path))
@@ -159,7 +160,7 @@ def test_lease_of_failed_holder_is_taken_over_shortly_after_ttl(
         ):
             assert eventually(lambda: bool(found.terms()), 60)
             (process,) = found.processes.values()
-            time.sleep(random.uniform(0, 0.4))  # Make the holder fail at a random time between two renewals.
+            time.sleep(delay)
             gone = time.monotonic()
             if fate == "cut off":
                 relay.cut()

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -319,3 +320,9 @@ def test_only_one_of_eight_concurrent_callers_acquires_lease(storage: MeshStorag
     assert len(held) == 1
     winner = b"%d" % holders.index(None)
     assert [holder for holder in holders if holder is not None] == [winner] * 7
+
+
+@pytest.mark.parametrize(("left", "pause"), [(3600, 1200), (3000, 600), (100, 0)])
+def test_renewal_is_due_after_a_third_of_the_ttl(storage: MeshStorage, left: int, pause: int) -> None:
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
+        assert lease._pause(SimpleNamespace(left=left)) == pause

@@ -17,6 +17,11 @@ from mesh_storage.sync.postgres.connection import ServerConnection
 from tests.support.helpers import EMPTY, backlog, consume_all, dead, logged, refused, send, stored
 
 
+@pytest.fixture
+def no_scan_backoff() -> None:
+    """Keep the backoff after a slow scan, which concurrent consumers meet in production."""
+
+
 @pytest.mark.parametrize("writes", [True, False])
 def test_handler_is_not_rerun_when_commit_response_is_lost(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch, writes: bool

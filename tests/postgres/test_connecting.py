@@ -258,8 +258,12 @@ def test_timeout_covers_slow_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     where = Settings(url=SecretStr("postgresql://db.test/mesh"), connect_timeout=60)
     with MeshStorage(where, open_server(where)) as storage:
-        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5):
-            pass
+
+        def give_up() -> None:
+            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5):
+                pass
+
+        assert_best_time(2, lambda: measure(give_up))
         assert not has_returned.is_set()
         looked_up.set()
         with pytest.raises(UnavailableError, match=r"db\.test"), storage.begin():

@@ -47,6 +47,7 @@ def test_signal_handler_can_open_unit_of_work(storage: MeshStorage) -> None:
     try:
         end = time.monotonic() + 3
         while time.monotonic() < end or handled <= 100:
+            assert time.monotonic() < end + 60, f"only {handled} signals were handled"
             with storage.begin() as uow:
                 uow.state.put("k", b"v")
     finally:

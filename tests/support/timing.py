@@ -6,8 +6,9 @@ Prefer an event or a count to a limit on elapsed time. If the time is the promis
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import wraps
 
 from mesh_storage import MeshStorage
 
@@ -30,6 +31,32 @@ def assert_best_time(limit: float, attempt: Callable[[], float]) -> None:
     while durations[-1] >= limit and len(durations) < ATTEMPTS:
         durations.append(attempt())
     assert durations[-1] < limit, f"no attempt took less than {limit} s: {durations}"
+
+
+class TooSlowError(AssertionError):
+    """A block of `within` exceeded its limit."""
+
+
+@contextmanager
+def within(limit: float) -> Iterator[None]:
+    """Limit the duration of a block, in a test that is decorated with `repeat_if_slow`."""
+    begun = time.monotonic()
+    yield
+    if (seconds := time.monotonic() - begun) >= limit:
+        raise TooSlowError(f"the block took {seconds:.2f} s, but its limit is {limit} s")
+
+
+def repeat_if_slow(test):
+    """Like `assert_best_time`, but repeat the whole test, so that each attempt meets a new fault."""
+
+    @wraps(test)
+    def repeat(*args, **kwargs):
+        for _ in range(ATTEMPTS - 1):
+            with suppress(TooSlowError):
+                return test(*args, **kwargs)
+        return test(*args, **kwargs)
+
+    return repeat
 
 
 def warm_up(storage: MeshStorage, connections: int = 1) -> None:

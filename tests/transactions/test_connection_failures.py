@@ -52,7 +52,7 @@ from tests.support.helpers import (
 from tests.support.processes import eventually, has_ended
 from tests.support.repository_calls import Work
 from tests.support.tcp_proxy import Relay, relayed
-from tests.support.timing import assert_best_time, measure, warm_up
+from tests.support.timing import repeat_if_slow, warm_up, within
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -170,8 +170,8 @@ def local(request: pytest.FixtureRequest) -> Iterator[MeshStorage]:
 
 @contextmanager
 def standing_still() -> Iterator[Callable[[int], None]]:
-    """Yield a function that freezes a server process until the block ends."""
-    with ExitStack() as thaw:
+    """Yield a function that freezes a server process until the block ends, which must take less than 3 s."""
+    with within(3), ExitStack() as thaw:
         yield lambda pid: thaw.enter_context(frozen(pid))
 
 
@@ -210,6 +210,7 @@ def commit(uow: UnitOfWork) -> None:
         ("unit_of_work", commit, nothing, False),  # The server freezes before the session reset.
     ],
 )
+@repeat_if_slow
 def test_transaction_timeout_is_enforced_when_server_is_frozen(
     local: MeshStorage, block: str, before: Work, after: Work, *, is_late: bool
 ) -> None:
@@ -225,6 +226,7 @@ def test_transaction_timeout_is_enforced_when_server_is_frozen(
 
 
 @pytest.mark.slow
+@repeat_if_slow
 def test_health_reports_timeout_promptly_when_server_is_frozen(local: MeshStorage) -> None:
     with standing_still() as freeze:
         freeze(local.run(backend))
@@ -234,6 +236,7 @@ def test_health_reports_timeout_promptly_when_server_is_frozen(local: MeshStorag
 
 # In the async API, a task is canceled instead of interrupted.
 @pytest.mark.parametrize("local", ["sync"], indirect=True)
+@repeat_if_slow
 def test_keyboard_interrupt_does_not_wait_for_frozen_server(local: MeshStorage) -> None:
     with standing_still() as freeze, pytest.raises(KeyboardInterrupt), local.begin() as uow:
         uow.state.put("interrupted", b"")
@@ -335,6 +338,7 @@ def test_watch_reconnects_after_lost_connection_and_logs_outage_once(
     [(Relay.stop, Relay.start, UnavailableError), (Relay.cut, Relay.mend, StorageTimeoutError)],
 )
 @pytest.mark.extended
+@repeat_if_slow
 def test_lease_acquisition_retries_during_outage_until_wait_expires(
     open_storage: Open,
     mesh_storage_url: str,
@@ -344,13 +348,10 @@ def test_lease_acquisition_retries_during_outage_until_wait_expires(
     end: Callable[[Relay], None],
     error: type[MeshStorageError],
 ) -> None:
-    def give_up() -> None:
-        with pytest.raises(error), storage.lease("leader", b"a", ttl=HOUR, wait=0.5):
-            pass
-
-    with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
+    with relayed(mesh_storage_url, Path(tempfile.mkdtemp(dir=tmp_path))) as relay, open_storage(relay.url) as storage:
         begin(relay)
-        assert_best_time(3, lambda: measure(give_up))
+        with within(3), pytest.raises(error), storage.lease("leader", b"a", ttl=HOUR, wait=0.5):
+            pass
         threading.Timer(0.5, end, [relay]).start()
         with storage.lease("leader", b"a", ttl=HOUR, wait=30) as lease:
             assert lease.held
