@@ -40,7 +40,7 @@ class Telemetry:
         try:
             from opentelemetry import metrics, trace
         except ImportError as error:
-            raise ConfigurationError(f"telemetry needs OpenTelemetry; install {describe_extra('otel')}") from error
+            raise ConfigurationError(f"telemetry needs {describe_extra('otel')}") from error
         for name, provider, kind in (
             ("meter_provider", meter_provider, metrics.MeterProvider),
             ("tracer_provider", tracer_provider, trace.TracerProvider),
