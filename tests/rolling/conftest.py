@@ -41,7 +41,10 @@ class Release:
     def run(self, url: str, *arguments: str | Path) -> tuple[int, str]:
         """Run Python with the release, and return its exit status and output."""
         with self.start(url, *arguments) as process:
-            said, _ = process.communicate(timeout=120)
+            try:
+                said, _ = process.communicate()  # The test's own timeout ends a process that hangs.
+            finally:
+                process.kill()
         return process.returncode, said
 
 

@@ -150,6 +150,7 @@ def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # This runs a whole suite.
 def test_previous_release_contract_tests_pass_on_current_schema(
     mesh_storage_url: str, release: Release, version: str
 ) -> None:
