@@ -144,10 +144,8 @@ def _resolve_positions(nodes: list[Row | Problem], links: list[Row | Problem]) -
             link.update({end: ids.get(link[end], link[end]) for end in ENDS})
 
 
-def exact(value: Any) -> Any:
+def exact(value: Decimal) -> int | float | str:
     """Return a `Decimal` as an int or a float if that loses no digits, and otherwise as a string."""
-    if not isinstance(value, Decimal):
-        return value
     if value == value.to_integral_value() and abs(value) < 2**53:
         return int(value)
     return float(value) if Decimal(repr(float(value))) == value else str(value)

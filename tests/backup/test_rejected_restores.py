@@ -159,3 +159,10 @@ def test_restore_rejects_backup_whose_manifest_has_wrong_revision(server: Server
 def test_restore_rejects_read_only_server(server: Server, saved: Saved) -> None:
     standby = Server({**server.connect, "options": "-c default_transaction_read_only=on"})
     check_refused(standby, saved.path, errors.UnavailableError, "read-only: it is a standby")
+
+
+def test_restore_rejects_backup_without_version_table(server: Server, backup_copy: Path) -> None:
+    rows = dict(Manifest.read(backup_copy).rows)
+    del rows["mesh_alembic_version"]
+    rewrite(backup_copy, rows=rows)
+    check_refused(server, backup_copy, errors.InvalidInputError, "lacks the tables mesh_alembic_version")

@@ -11,13 +11,14 @@ import tempfile
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import psycopg
 import pytest
 from alembic import command as alembic
 
 import mesh_storage
-from mesh_storage import MeshStorage, Message, schema
+from mesh_storage import ConfigurationError, MeshStorage, Message, StorageTimeoutError, schema
 from mesh_storage.cli import Exit, main
 from mesh_storage.pickle_compat import FORMER_PACKAGE
 from mesh_storage.settings import Settings
@@ -407,3 +408,16 @@ def test_verify_log_command_reports_gap_and_its_raft_group(url: str, admin: Raw,
     assert call("verify-log") == (1, "group 'shard': gap: entry 3 follows index 1\n", "")
     assert call("verify-log", "--group", "")[0] == 0
     assert call("verify-log", "--group", "shrad") == (1, "", "mesh-storage: there is no Raft group for 'shrad'\n")
+
+
+@pytest.mark.parametrize(
+    ("last", "expected"), [(KeyboardInterrupt, Exit.INTERRUPTED), (ConfigurationError("no"), Exit.CONFIGURATION)]
+)
+def test_repeated_maintenance_continues_only_after_transient_errors(
+    call: Call, url: str, monkeypatch: pytest.MonkeyPatch, last: object, expected: Exit
+) -> None:
+    with MeshStorage.open(url) as storage:
+        outcomes = [StorageTimeoutError("too slow"), storage.maintain(), last]
+    monkeypatch.setattr(MeshStorage, "maintain", Mock(side_effect=outcomes))
+    status, out, error = call("maintain", "--every", "0.001")
+    assert (status, out.count("removed:"), error.count("too slow")) == (expected, 1, 1)

@@ -7,6 +7,7 @@ from rich.cells import cell_len
 
 from mesh_storage import Node
 from mesh_storage.cli import Exit
+from mesh_storage.cli.data import display
 from tests.cli import test_data_commands
 from tests.cli.test_data_commands import Terminal, listed
 from tests.support.helpers import message
@@ -70,3 +71,46 @@ def test_table_fits_80_columns_and_loses_no_value(call, mesh_storage, monkeypatc
     narrow = call(*command.split())[1]
     assert max(map(cell_len, narrow.splitlines())) <= 80 < max(map(cell_len, wide.splitlines()))
     assert [word for word in wide.lower().split() if not word.isdigit() and word not in narrow.lower()] == []
+
+
+def test_cancel_affects_only_the_named_receiver(call, mesh_storage):
+    call("nodes", "add", "c", "10.0.0.4", "--mesh", "office")
+    ids = [node.id for node in mesh_storage.nodes.list() if node.name == "c"]
+    mesh_storage.messages.send(message(1), receivers=ids)
+    assert "several nodes are named 'c'" in call("queue", "cancel", "c", "--message", "m-1")[2]
+    assert "no delivery to 'a'" in call("queue", "cancel", "a", "--message", "m-1")[2]
+    assert call("queue", "cancel", ids[0], "--message", "m-1", "--json")[1] == {"cancelled": 1}
+    assert [delivery.receiver for delivery in mesh_storage.messages.deliveries()] == ids[1:]
+
+
+@pytest.mark.parametrize(
+    ("command", "succeeds", "advice"),
+    [
+        ("routes add a a", False, "start and end at the same node"),
+        ("tasks delete x", False, "there is no task 'x'"),
+        ("nodes list --limit 0", False, "1 or more"),
+        ("nodes label a site=ams,rack=1", True, "separate them with spaces"),
+    ],
+)
+def test_mistaken_command_gets_advice(call, command, succeeds, advice):
+    status, _, error = call(*command.split())
+    assert (status == Exit.OK) == succeeds
+    assert advice in error
+
+
+def test_truncated_listing_gets_a_warning(call, monkeypatch):
+    monkeypatch.setattr(display, "_DEFAULT_LIMIT", 2)
+    assert "only the first 2 nodes" in call("nodes", "list")[2]
+    assert listed(call, "nodes list") == [*"abc"]
+
+
+def test_json_answer_of_export_contains_the_file(call):
+    assert call("export", "--json")[1]["content"] == call("export")[1]
+
+
+def test_wide_characters_wrap_without_loss(call, mesh_storage, monkeypatch):
+    mesh_storage.nodes.add(Node(name="d", ip_address="10.0.0.4", description="東" * 100))
+    monkeypatch.setenv("COLUMNS", "80")
+    shown = call("nodes", "show", "d")[1]
+    assert max(map(cell_len, shown.splitlines())) <= 80
+    assert shown.count("東") == 100

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Column, Integer, Table
+from sqlalchemy import Column, Integer, Sequence, Table
 
 from mesh_storage import schema
 from mesh_storage.backup import client_tools
@@ -131,3 +131,11 @@ def test_roles_command_warns_when_application_tables_have_no_grants(
         caplog.clear()
         assert main(["roles", "--service", SERVICE, "--apply", *named]) == Exit.OK
         assert (words in caplog.text) == told
+
+
+def test_sequence_declared_by_a_column_is_granted(log_in: As, environment: Environment) -> None:
+    Table("tickets", environment.metadata, Column("id", Integer, Sequence("numbers", schema="app")))
+    environment.revise("op.execute('CREATE SEQUENCE app.numbers; CREATE TABLE tickets (id int)')")
+    grant(log_in)
+    environment.upgrade(log_in(MIGRATOR))
+    execute(log_in(SERVICE), "INSERT INTO tickets VALUES (nextval('app.numbers'))")

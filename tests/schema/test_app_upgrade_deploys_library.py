@@ -16,7 +16,7 @@ from alembic import command
 from alembic.util import CommandError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from mesh_storage import ConfigurationError, ConflictError, MeshStorage, SchemaMismatchError, schema
+from mesh_storage import ConfigurationError, ConflictError, MeshStorage, MeshStorageError, SchemaMismatchError, schema
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.pgbouncer import pgbouncer
 from tests.support.schema_helpers import acting_as, check, execute, new_role, rows
@@ -204,3 +204,12 @@ def test_column_type_migration_invalidates_existing_prepared_statements(url: str
             with pytest.raises(psycopg.errors.FeatureNotSupported, match="cached plan must not change result type"):
                 client.execute("EXECUTE cached")
         client.execute(f"DEALLOCATE cached; PREPARE cached AS {query}; EXECUTE cached".encode())
+
+
+def test_failed_library_upgrade_on_autocommit_connection_is_rolled_back(url: str, environment: Environment) -> None:
+    with connected(url, "autocommit") as connection:
+        connection.exec_driver_sql("CREATE TYPE mesh_node_state AS ENUM ()")
+        connection.commit()
+        with pytest.raises(MeshStorageError, match="mesh_node_state"):
+            command.upgrade(environment.config(connection=connection), "head")
+        assert connection.exec_driver_sql("SELECT to_regclass('nodes')").scalar() is None

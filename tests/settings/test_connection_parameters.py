@@ -248,3 +248,32 @@ def test_client_encoding_is_utf8_regardless_of_pgclientencoding(
     monkeypatch.setenv("PGCLIENTENCODING", encoding)
     assert shown(url_to(server), "client_encoding") == ["UTF8"]
     assert shown(url_to(server, client_encoding="utf-8"), "client_encoding") == ["UTF8"]
+
+
+@pytest.mark.parametrize(
+    ("values", "cause"),
+    [
+        ({"url": "postgresql://a,b/mesh", "port": "1,2,3"}, "as many as the URL has"),
+        ({"url": "postgresql://a/mesh?transaction_pooling=1"}, "is a separate setting"),
+        ({"host": "a b"}, "a space or quotation marks"),
+        ({"host": "me@a"}, "part of a URL"),
+        ({"host": "a", "database": "postgresql://a/mesh"}, "part of a URL"),
+    ],
+    ids=str,
+)
+def test_malformed_address_is_rejected_with_its_cause(values: dict[str, Any], cause: str) -> None:
+    with pytest.raises(ConfigurationError, match=cause):
+        connect_arguments(Settings(**values))
+
+
+def test_replica_url_needs_an_address_for_each_host() -> None:
+    with pytest.raises(ConfigurationError, match="number of hosts does not match"):
+        replica_arguments(Settings(host="a", replica_url="postgresql:///mesh?host=b,c,d&hostaddr=127.0.0.1,127.0.0.1"))
+
+
+@pytest.mark.parametrize("option", [{"target_session_attrs": "prefer-standby"}, {"load_balance_hosts": "random"}])
+def test_host_selection_options_reach_the_primary(mesh_storage_url: str, option: dict[str, str]) -> None:
+    parameters = conninfo_to_dict(mesh_storage_url) | option
+    parameters["host"] = "{host},{host}".format(**parameters)
+    with MeshStorage.open(f"postgresql://?{urlencode(parameters, quote_via=quote)}") as storage:
+        assert storage.nodes.count() == 0

@@ -136,3 +136,9 @@ def test_env_file_parsing_raises_only_configuration_error(text: str) -> None:
         read(text.encode(errors="surrogatepass"))
     except ConfigurationError as error:
         assert "invalid setting '" in str(error)  # noqa: PT017 - some files are valid
+
+
+def test_env_file_that_cannot_be_opened_is_reported() -> None:
+    Path(".env").symlink_to(".env")  # Unlike missing permissions, a loop also stops root.
+    with pytest.raises(ConfigurationError, match="cannot read the file"):
+        Settings()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+import os
 import re
 from decimal import Decimal
 from pathlib import Path
@@ -231,3 +232,51 @@ def test_failed_export_keeps_the_existing_file(mesh_storage: MeshStorage, tmp_pa
     with pytest.raises(InvalidInputError, match="cannot write"):
         topology.export_file(mesh_storage, tmp_path / "missing" / "a.json")
     assert [(each.name, each.read_text()) for each in tmp_path.glob("*a.*")] == [("a.graphml", "kept")]
+
+
+def test_mesh_export_omits_and_counts_routes_that_leave_the_mesh(mesh_storage: MeshStorage, tmp_path: Path) -> None:
+    load(mesh_storage, tmp_path, "name,ip_address,mesh\na,1,x\nb,2,x\nc,3,y\nd,4,y\n")
+    load(mesh_storage, tmp_path, "source,target\na,b\nb,c\nd,a\nc,d\n")
+    exported = topology.export_text(mesh_storage, mesh="x", format="json")
+    assert [(route["source"], route["target"]) for route in json.loads(exported.text)["routes"]] == [("a", "b")]
+    assert exported.warnings == ("routes to or from nodes outside the mesh are not exported (2)",)
+
+
+@pytest.mark.parametrize(("options", "cause"), [({}, "with commas"), ({"format": "xlsx"}, "format must be")])
+def test_export_rejects_unsupported_format(
+    mesh_storage: MeshStorage, tmp_path: Path, options: dict, cause: str
+) -> None:
+    with pytest.raises(InvalidInputError, match=cause):
+        topology.export_file(mesh_storage, tmp_path / "a.tsv", **options)
+    assert not (tmp_path / "a.tsv").exists()
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="needs named pipes")
+def test_export_writes_into_a_named_pipe(mesh_storage: MeshStorage, tmp_path: Path) -> None:
+    pipe = tmp_path / "a.json"
+    os.mkfifo(pipe)
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        exported = topology.export_file(mesh_storage, pipe)
+        assert reader.read() == exported.text.encode()
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "cause"),
+    [
+        ('{"meshes": [{"name": "x"}, {"name": "x"}]}', {"format": "json"}, "mesh is already listed"),
+        ("name,port\na,1\n", {}, "exists in several meshes"),
+        ("source,target,source_mesh,target_mesh\na,a,x,y\n", {"mesh": "x"}, "leads from a node to itself"),
+        (
+            "name,port,rack\nb,1,r\n",
+            {"labels": {f"k{number}": "rack" for number in range(64)}},
+            "would have more than 64",
+        ),
+    ],
+)
+def test_import_rejects_conflicting_rows(
+    mesh_storage: MeshStorage, tmp_path: Path, text: str, options: dict, cause: str
+) -> None:
+    load(mesh_storage, tmp_path, "name,ip_address,mesh\na,1,x\na,2,y\nb,3,x\n")
+    mesh_storage.nodes.label(mesh_storage.nodes.get_by_name("b").id, {"site": "ams"})
+    with pytest.raises(topology.InvalidFileError, match=cause):
+        load(mesh_storage, tmp_path, text, **options)

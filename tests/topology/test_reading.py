@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from decimal import Decimal
 from pathlib import Path
 
+import openpyxl
 import pytest
 
-from mesh_storage import InvalidInputError, topology
+from mesh_storage import ConfigurationError, InvalidInputError, topology
 from mesh_storage.topology.limits import MAX_BYTES
 
 NODES = "name,ip_address,port,description\r\n007,10.0.0.1,8443,Zürich €\r\ngw-2,10.0.0.2,9000,\r\n"
@@ -96,6 +99,13 @@ def test_all_invalid_values_are_reported_with_line_and_column(tmp_path: Path) ->
         ("a.json", b"[" * 100_000, "not valid JSON"),
         ("a.json", b'{"hosts": []}', "lists"),
         ("a.graphml", GRAPH[:200].encode(), "not well-formed"),
+        ("a.json", b'{"nodes": 1, "hosts": [{"name": "a"}]}', "lists"),
+        ("a.json", b'{"nodes": [1], "links": [{"source": 0, "target": 1}]}', "must be an object"),
+        ("a.json", b'[{"name": null, "ip_address": "a", "port": 1}]', "a value is required"),
+        ("a.csv", b"source,target,bidirectional\na,b,maybe\n", "neither true nor false"),
+        ("a.graphml", b"<graphml>" + b"<a>" * 200, "nests more than 200"),
+        ("a.graphml", b"<graphml><graph><hyperedge/></graph></graphml>", "has a hyperedge"),
+        ("a.graphml", GRAPH.replace('id="3"', 'id="2"').encode(), "node 4 has no unique id"),
         ("a.graphml", b"<html/>", "one GraphML graph"),
         ("a.graphml", b'<!DOCTYPE g [<!ENTITY a "a"><!ENTITY b "&a;&a;">]><graphml>&b;</graphml>', "entities"),
         ("a.graphml", '<!DOCTYPE g [<!ENTITY a "a">]><graphml/>'.encode("utf-16"), "entities"),
@@ -127,3 +137,50 @@ def test_graphml_keeps_duplicate_labels_and_parallel_links_and_skips_a_loop(tmp_
         ("A (2)", "3", True),
     ]
     assert any("to itself" in each for each in content.warnings)
+
+
+def test_graphml_reads_key_defaults_and_label_attributes(tmp_path: Path) -> None:
+    graph = """<graphml xmlns:y="y"><key id="p" for="node" attr.name="port" attr.type="int"><default>7</default></key>
+        <graph><node id="0"><data key="d"><y:Label Text="gw"/></data></node>
+        <node id="1"><data key="p">8</data></node></graph></graphml>"""
+    nodes = read(tmp_path, graph, "a.graphml").nodes
+    assert [(node.values["name"], node.values["port"]) for node in nodes] == [("gw", 7), ("1", 8)]
+
+
+@pytest.mark.parametrize(("ids", "ends"), [("xy", "ab"), ([1, 0], "ba"), ("10", "ba")])
+def test_numeric_link_ends_are_positions_unless_they_are_ids(tmp_path: Path, ids, ends: str) -> None:
+    nodes = [{"id": node_id, "name": name} for node_id, name in zip(ids, "ab", strict=True)]
+    (route,) = read(tmp_path, json.dumps({"nodes": nodes, "links": [{"source": 0, "target": 1}]}), "a.json").routes
+    assert route.values["source"] + route.values["target"] == ends
+
+
+def test_link_to_repeated_id_is_rejected(tmp_path: Path) -> None:
+    nodes = [{"id": node_id, "name": name} for node_id, name in ("xa", "xb", "yc")]
+    with pytest.raises(topology.InvalidFileError, match="several nodes have the id 'x'"):
+        read(tmp_path, json.dumps({"nodes": nodes, "links": [{"source": "x", "target": "y"}]}), "a.json")
+
+
+def test_misspelled_json_list_gets_a_warning(tmp_path: Path) -> None:
+    content = read(tmp_path, '{"nodes": [{"name": "a", "ip_address": "a"}], "ruotes": []}', "a.json")
+    assert "unknown keys are ignored: 'ruotes'" in content.warnings[0]
+
+
+def test_inventory_status_may_contain_hyphens(tmp_path: Path) -> None:
+    (node,) = read(tmp_path, "hostname,ip,status\na,10.0.0.1,in-service\n").nodes
+    assert node.values["status"] == "STATUS_IN_SERVICE"
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [({}, "empty"), ({"sheet": "x"}, "no sheet 'x'"), ({"format": "ods"}, "format must"), ({"path": []}, "one file")],
+)
+def test_empty_workbook_and_invalid_options_are_rejected(tmp_path: Path, options: dict, cause: str) -> None:
+    openpyxl.Workbook().save(tmp_path / "a.xlsx")
+    with pytest.raises(InvalidInputError, match=f" {cause}|^{cause}"):
+        topology.read_file(**{"path": tmp_path / "a.xlsx"} | options)
+
+
+def test_workbook_requires_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "defusedxml", None)
+    with pytest.raises(ConfigurationError, match="Excel files require"):
+        read(tmp_path, b"", "a.xlsx")

@@ -19,8 +19,8 @@ from mesh_storage.settings import Settings
 from mesh_storage.util.redaction import Secret
 
 logger = logging.getLogger("mesh_storage")
-_PER_HOST = ("host", "hostaddr", "port")
-_HOST_PARAMETERS = (*_PER_HOST, "target_session_attrs", "load_balance_hosts")
+PER_HOST = ("host", "hostaddr", "port")
+_HOST_PARAMETERS = (*PER_HOST, "target_session_attrs", "load_balance_hosts")
 """Host-specific connection parameters, which a replica does not inherit from the primary's URL."""
 _REPLICA_OVERRIDES = {"hostaddr": "", "target_session_attrs": "any"}
 """Connection parameters that are set explicitly for a replica.
@@ -71,21 +71,17 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
     if not (url.get("host") or url.get("hostaddr")):
         raise ConfigurationError("invalid setting 'replica_url': it must name at least one host")
     primary = {name: value for name, value in login(settings).items() if name not in _HOST_PARAMETERS}
-    value_lists = [_split_values(url, name) for name in _PER_HOST]
-    number = max(map(len, value_lists))
-    if any(len(values) not in (1, number) for values in value_lists):
+    if not (hosts := split_hosts(url)):
         raise ConfigurationError(
             "invalid setting 'replica_url': the number of hosts does not match the number of addresses"
         )
     replicas: list[dict[str, Any]] = []
-    for values_for_host in zip(
-        *(values * number if len(values) == 1 else values for values in value_lists), strict=True
-    ):
-        address = {name: value for name, value in zip(_PER_HOST, values_for_host, strict=True) if value}
+    for host in hosts:
+        address = {name: value for name, value in host.items() if value}
         arguments = (
             primary
             | _REPLICA_OVERRIDES
-            | {name: value for name, value in url.items() if name not in _PER_HOST}
+            | {name: value for name, value in url.items() if name not in PER_HOST}
             | address
         )
         arguments = _complete(settings, arguments)
@@ -157,8 +153,14 @@ def local_parameters(settings: Settings) -> str:
     return "; ".join(f"SET LOCAL {name} = '{value}'" for name, value in parameters.items())
 
 
-def _split_values(arguments: Mapping[str, Any], name: str) -> list[str]:
-    return str(arguments.get(name) or "").split(",")
+def split_hosts(arguments: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return the name, address and port of each host, or an empty list if their numbers do not match."""
+    value_lists = [str(arguments.get(name) or "").split(",") for name in PER_HOST]
+    number = max(map(len, value_lists))
+    if any(len(values) not in (1, number) for values in value_lists):
+        return []
+    hosts = zip(*(values * number if len(values) == 1 else values for values in value_lists), strict=True)
+    return [dict(zip(PER_HOST, host, strict=True)) for host in hosts]
 
 
 def login(settings: Settings) -> dict[str, Any]:

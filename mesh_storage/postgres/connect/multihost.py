@@ -29,6 +29,7 @@ from psycopg.pq.abc import PGconn
 
 from mesh_storage.errors import UnavailableError, is_connection_limit
 from mesh_storage.postgres.connect import libpq_env, passwords
+from mesh_storage.postgres.connect.conninfo import PER_HOST, split_hosts
 from mesh_storage.util import clock, platforms
 
 T = TypeVar("T")
@@ -46,8 +47,7 @@ _CHECK_INTERVAL_S = 0.1
 """Interval in seconds at which a connection attempt checks whether the caller is still waiting."""
 _FOREVER_S = 86_400.0
 """The timeout in seconds that is used when the caller sets no limit."""
-_PER_HOST = ("host", "hostaddr", "port")
-_HOST_PARAMETERS = (*_PER_HOST, "load_balance_hosts", "target_session_attrs", "user")
+_HOST_PARAMETERS = (*PER_HOST, "load_balance_hosts", "target_session_attrs", "user")
 """Connection parameters that determine which hosts are tried, and with which password."""
 _NOT_FOR_LIBPQ = ("context", "prepare_threshold", passwords.SOURCE)
 
@@ -258,15 +258,10 @@ class _Race:
 def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the connection parameters for each host, in the order in which libpq would try the hosts."""
     host_parameters = _complete_parameters(parameters, hidden)
-    values = [host_parameters.get(name, "").split(",") for name in _PER_HOST]
-    number = max(map(len, values))
-    if any(len(entries) not in (1, number) for entries in values):
+    if not (hosts := split_hosts(host_parameters)):
         # The numbers of hosts, addresses and ports do not match, so let libpq report the error.
         return [dict(parameters)]
-    hosts = zip(*(entries * number if len(entries) == 1 else entries for entries in values), strict=True)
-    targets = _balance_hosts(
-        [{**parameters, **host_parameters, **dict(zip(_PER_HOST, host, strict=True))} for host in hosts]
-    )
+    targets = _balance_hosts([{**parameters, **host_parameters, **host} for host in hosts])
     if host_parameters.get("target_session_attrs") == "prefer-standby":
         return [{**place, "target_session_attrs": attribute} for attribute in ("standby", "any") for place in targets]
     return targets
@@ -307,7 +302,7 @@ def _in_order(places: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _key(place: Mapping[str, Any]) -> tuple[str, ...]:
-    return tuple(str(place.get(name, "")) for name in _PER_HOST)
+    return tuple(str(place.get(name, "")) for name in PER_HOST)
 
 
 def _is_name(place: Mapping[str, Any]) -> bool:
