@@ -16,6 +16,8 @@ from mesh_storage.errors import QUOTED, InvalidInputError
 from mesh_storage.orm.column_codecs import ColumnCodec
 
 _DATA_EXCEPTION = "22"
+_PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")
+"""The CONTEXT field of an error in parsing a bound parameter, which is how a Session sends values."""
 
 
 def with_field(
@@ -23,11 +25,12 @@ def with_field(
 ) -> InvalidInputError | None:
     """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
     cause = error.__cause__
-    # A server error with a CONTEXT field was raised by other code, such as a trigger. Such an error cannot be traced to
-    # an attribute.
-    if error.field is not None or not isinstance(cause, psycopg.Error) or cause.diag.context:
+    if error.field is not None or not isinstance(cause, psycopg.Error):
         return None
     diag = cause.diag
+    # An error from other code, such as a trigger, cannot be traced to an attribute.
+    if diag.context and not _PARAMETER_CONTEXT.fullmatch(diag.context):
+        return None
     if not (diag.datatype_name or (cause.sqlstate or "").startswith(_DATA_EXCEPTION)):
         return None
     sent = {name: [row[name] for row in rows if isinstance(row.get(name), str)] for name in columns}

@@ -9,6 +9,7 @@ import psycopg
 import pytest
 from psycopg.pq import DiagnosticField
 from sqlalchemy import text
+from sqlalchemy.exc import StatementError
 
 import mesh_storage
 from mesh_storage import (
@@ -173,3 +174,19 @@ def test_internal_error_during_commit_reports_unknown_outcome(
     with pytest.raises(MeshStorageError) as error, storage.begin() as uow:
         uow.nodes.add(Node(name="n", ip_address="10.0.0.1"))
     assert (error.value.committed, error.value.sqlstate) == (committed, sqlstate)
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (StatementError("s3cret", None, None, TypeError("s3cret")), InvalidInputError),
+        (UnicodeError("s3cret"), InvalidInputError),
+        (OverflowError("s3cret"), InvalidInputError),
+        (psycopg.DataError("s3cret"), InvalidInputError),
+        (psycopg.ProgrammingError("s3cret"), MeshStorageError),
+    ],
+)
+def test_client_side_errors_are_translated_without_their_text(error: Exception, expected: type[Exception]) -> None:
+    translated = translate(error)
+    assert type(translated) is expected
+    assert "s3cret" not in str(translated)

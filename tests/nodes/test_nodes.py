@@ -9,11 +9,11 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from sqlalchemy import func, select
 
-from mesh_storage import InvalidInputError, MeshStorage, Node, Route, UnitOfWork
+from mesh_storage import InvalidInputError, MeshStorage, MeshStorageError, Node, Route, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
 from tests.support import reusable_database, sync_api
-from tests.support.helpers import ids, refused
+from tests.support.helpers import ids, node, refused
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -102,3 +102,11 @@ def test_adding_node_with_related_objects_is_rejected(uow: UnitOfWork) -> None:
     for call in (lambda: uow.nodes.add(with_route), lambda: uow.nodes.add_many([with_route])):
         with refused("Node.routes_out", match=r"uow\.session"):
             call()
+
+
+def test_put_many_cannot_commit_nodes_matched_by_name_if_node_with_id_is_invalid(mesh_storage: MeshStorage) -> None:
+    with mesh_storage.unit_of_work() as uow:
+        with pytest.raises(InvalidInputError, match="port"):
+            uow.repository(Node).put_many([node("valid"), node("invalid", id=new_id("node"), port="wrong")])
+        with pytest.raises(MeshStorageError):
+            uow.commit()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import enum
 import pickle
 from contextlib import contextmanager, nullcontext
 
@@ -521,3 +522,116 @@ def test_repository_detects_subclass_listeners_and_relationships_defined_later(u
     parents.add(Special())
     key = parents.add(Parent(children=[Child()])).id
     assert (inserted, uow.repository(Child).first().parent_id) == (["special"], key)
+
+
+class ConstructedSession(orm.Session):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        event.listen(self, "do_orm_execute", only_mine)
+
+
+class FlushingSession(orm.Session):
+    def flush(self, objects=None):
+        for invoice in self.new:
+            invoice.tenant = "flushed"
+        super().flush(objects)
+
+
+@pytest.mark.parametrize(
+    ("maker", "reason", "tenants"),
+    [
+        (ConstructedSession, "session class has a constructor", []),
+        (FlushingSession, "session class overrides flush", ["flushed"]),
+        (orm.sessionmaker(query_cls=orm.Query), "session option query_cls", ["theirs"]),
+    ],
+)
+def test_customized_session_class_applies_to_repository_calls(uow, reason, tenants):
+    invoices = uow.repository(Invoice)
+    assert invoices.fallback_reasons == (f"reads, writes, deletes: {reason}",)
+    invoices.add(Invoice(tenant="theirs"))
+    assert [invoice.tenant for invoice in invoices.list()] == tenants
+
+
+@pytest.mark.parametrize("kind", [LookupError, BaseException])
+def test_listener_exception_after_write_prevents_commit(uow, kind):
+    def fail(*_):
+        raise kind("from the listener")
+
+    with listening(Audit, "after_insert", fail), pytest.raises(kind, match="from the listener"):
+        uow.repository(Audit).add(Audit(text="partial"))
+    with pytest.raises(MeshStorageError):
+        uow.commit()
+
+
+@pytest.mark.parametrize("call", ["put", "delete"])
+def test_row_lost_during_flush_raises_retryable_conflict(uow, call):
+    def lose_row(_, connection, __):
+        connection.execute(sa.text("DELETE FROM invoices"))
+
+    invoices = uow.repository(Invoice)
+    invoices.add(Invoice(id=1))
+    name, argument = ("before_update", Invoice(id=1, total=5)) if call == "put" else ("before_delete", 1)
+    with listening(Invoice, name, lose_row), pytest.raises(ConflictError, match="during this write") as error:
+        getattr(invoices, call)(argument)
+    assert error.value.retryable
+    with pytest.raises(MeshStorageError):
+        uow.commit()
+
+
+def test_listener_that_always_adds_objects_raises_instead_of_looping(uow, maker):
+    event.listen(maker, "after_flush_postexec", lambda session, _: session.add(Audit(text="more")))
+    with refused("entities", "listeners still changed objects"):
+        uow.repository(Audit).add(Audit(text="first"))
+
+
+def test_add_keeps_foreign_key_when_relationship_is_none(uow, maker):
+    event.listen(maker, "before_flush", lambda *_: None)
+    uow.repository(Customer).add(Customer(id=1))
+    uow.repository(Invoice).add(Invoice(id=1, customer_id=1, customer=None))
+    assert uow.repository(Invoice).get(1).customer_id == 1
+
+
+def test_add_rejects_stored_object_of_shared_session(uow):
+    uow.repository(Truck).add(Truck(id=1, plate="a"))
+    with pytest.raises(AlreadyExistsError, match="use update or put"):
+        uow.repository(Truck).add(uow.session.get(Truck, 1))
+
+
+def test_rollback_restores_updated_object_that_then_joined_shared_session(uow):
+    trucks = uow.repository(Truck)
+    truck = trucks.add(Truck(id=1, plate="old"))
+    with undone(uow):
+        truck.plate = "new"
+        uow.session.add(trucks.update(truck))
+    uow.session.flush()
+    assert trucks.get(1).plate == "old"
+
+
+def test_session_stores_string_enum_by_value_and_ignores_assigned_timestamp(uow, maker):
+    event.listen(maker, "before_flush", lambda *_: None)
+    added = uow.nodes.add(node(enum.Enum("Name", {"NORTH": "north"}, type=str).NORTH))
+    created = added.created
+    added.created = created.replace(year=2000)
+    uow.nodes.update(added)
+    stored = uow.nodes.get(added.id)
+    assert (stored.name, stored.created, added.created) == ("north", created, created)
+
+
+def test_session_bulk_update_by_key_requires_versions(uow):
+    with refused("version", "needs the version of each row"):
+        uow.session.execute(sa.update(Invoice), [{"id": 1, "total": 5}])
+
+
+def test_session_does_not_write_back_unchanged_json_beyond_depth_limit(uow):
+    body = '{"a":  ' * 250 + "1" + "}" * 250
+    uow.session.execute(sa.text("INSERT INTO memos VALUES (1, CAST(:body AS json), '{}')"), {"body": body})
+    memo = uow.session.get(Memo, 1)
+    uow.session.flush()
+    assert list(memo.body) == ["a"]
+    assert uow.session.scalar(sa.text("SELECT body::text FROM memos")) == body
+
+
+def test_session_flushes_json_changed_in_place_before_bulk_update(uow):
+    memo = uow.session.get(Memo, uow.repository(Memo).add(Memo()).id)
+    memo.body["a"] = 1
+    assert uow.session.execute(sa.update(Memo).values(options={}).returning(Memo.body)).scalar() == {"a": 1}

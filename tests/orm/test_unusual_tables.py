@@ -12,11 +12,12 @@ from decimal import Decimal
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql as pg
-from sqlalchemy.orm import Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, NotFoundError
+from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorage, NotFoundError
 from mesh_storage.models import Base
 from mesh_storage.postgres.prepared import MAX_PREPARED
+from tests.orm.conftest import observed_sessions
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.support.helpers import at_once, executed, listed, refused
@@ -75,6 +76,45 @@ class Rollout(Unusual):
     __tablename__ = "rollouts"
     id: Mapped[int] = mapped_column(primary_key=True)
     phase: Mapped[Phase] = mapped_column(sa.Enum(Phase, name="phase"))
+
+
+class Slug(sa.types.UserDefinedType):
+    cache_ok = True
+
+    def get_col_spec(self):
+        return "text"
+
+
+class Article(Unusual):
+    __tablename__ = "articles"
+    slug: Mapped[str] = mapped_column(Slug, primary_key=True)
+    rank: Mapped[int]
+    __table_args__ = (sa.UniqueConstraint("rank", deferrable=True, initially="DEFERRED"),)
+
+
+class Lowercase(sa.TypeDecorator):
+    impl = sa.Text
+    cache_ok = True
+
+    def process_bind_param(self, value, _):
+        return value.lower()
+
+
+class Ticket(Unusual):
+    __tablename__ = "tickets"
+    code: Mapped[str] = mapped_column(Lowercase, primary_key=True, default=lambda: uuid.uuid4().hex)
+
+
+class Port(Unusual):
+    __tablename__ = "ports"
+    mac: Mapped[str] = mapped_column(pg.MACADDR, primary_key=True)
+
+
+class Country(Unusual):
+    __tablename__ = "countries"
+    code: Mapped[str] = mapped_column(sa.CHAR(3), primary_key=True)
+    edition: Mapped[int] = mapped_column(default=1)
+    __mapper_args__ = {"version_id_col": edition, "version_id_generator": False}  # noqa: RUF012
 
 
 @pytest.fixture(scope="module")
@@ -290,3 +330,91 @@ def test_failed_prepares_do_not_count_toward_prepared_statement_limit(url):
         with storage.begin() as uow:
             uow.repository(Input).count(Input.key > 5)
             assert uow.session.scalar(sa.text("SELECT count(*) FROM pg_prepared_statements")) == 1
+
+
+def test_repository_supports_user_defined_key_type_and_deferred_constraint(uow):
+    articles = uow.repository(Article)
+    articles.put_many([Article(slug="a", rank=1), Article(slug="b", rank=2)], by=[Article.rank])
+    held = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
+    assert uow.session.scalar(sa.text(held)) >= 2
+    assert articles.get("a").rank == 1
+    assert list(articles.get_many(["b", "missing", "a"])) == ["b", "a"]
+    articles.delete("a")
+    assert articles.count() == 1
+
+
+def test_put_returns_stored_default_of_decorated_key(uow):
+    tickets = uow.repository(Ticket)
+    assert tickets.put(Ticket()).code == tickets.first().code
+
+
+def test_get_many_returns_loosely_matched_row_under_its_stored_key(uow):
+    ports = uow.repository(Port)
+    ports.add(Port(mac="08:00:2b:01:02:03"))
+    assert list(ports.get_many(["0800.2b01.0203"])) == ["08:00:2b:01:02:03"]
+
+
+def test_update_compares_version_from_before_application_assigned_it(uow):
+    countries = uow.repository(Country)
+    current = countries.add(Country(code="deu"))
+    stale = countries.get("deu")
+    current.edition = stale.edition = 2
+    assert countries.update(current).edition == 2
+    with pytest.raises(ConflictError, match="read in version 1, but has version 2"):
+        countries.update(stale)
+
+
+@pytest.mark.parametrize("call", ["add", "put", "update", "update_many"])
+def test_default_that_only_server_can_convert_falls_back_to_session(uow, call):
+    # The fallback is remembered per model, so each case needs its own.
+    class Local(DeclarativeBase):
+        pass
+
+    class LooseSeat(Local):
+        __tablename__ = Seat.__tablename__
+        id: Mapped[int] = mapped_column(primary_key=True)
+        rank: Mapped[int] = mapped_column(default=lambda: "7", onupdate=lambda: "7")
+        owner: Mapped[str]
+
+    seats = uow.repository(LooseSeat)
+    if call.startswith("update"):
+        seats.add(LooseSeat(id=1, rank=1, owner="old"))
+    assert seats.fallback_reasons == ()
+    if call == "update_many":
+        seats.update_many(sa.true(), values={"owner": "new"})
+    else:
+        seat = seats.find(1) or LooseSeat(id=1)
+        seat.owner = "new"
+        getattr(seats, call)(seat)
+    assert [(seat.rank, seat.owner) for seat in seats.list()] == [(7, "new")]
+    assert seats.fallback_reasons == ("writes: default of LooseSeat.rank needs a conversion",)
+
+
+@pytest.mark.parametrize(
+    ("rows", "field"),
+    [
+        ([{"code": "ab"}, {"code": "ab "}], "entities"),
+        ([{"code": "cd", "mac": "wrong"}], "Channel.mac"),
+        ([{"code": "cd", "mhz": Decimal("Infinity")}], "Channel.mhz"),
+    ],
+)
+def test_put_through_session_names_invalid_input(url, rows, field):
+    with MeshStorage.open(url, session_class=observed_sessions()) as storage, storage.unit_of_work() as uow:
+        channels = uow.repository(Channel)
+        channels.put(Channel(code="ab"), by=[Channel.code])
+        with refused(field):
+            channels.put_many([Channel(**row) for row in rows], by=[Channel.code])
+
+
+def test_put_through_session_replaces_stored_value_that_library_would_reject(uow):
+    uow.session.execute(sa.text("INSERT INTO channels (id, mhz, note) VALUES (1, 'NaN', '')"))
+    channels = uow.repository(Channel)
+    channels.put(Channel(id=1, mhz=5, note=sa.func.upper("sql")))
+    assert [(channel.mhz, channel.note) for channel in channels.list()] == [(5, "SQL")]
+
+
+def test_page_rejects_sort_value_too_long_for_cursor(uow):
+    seats = uow.repository(Seat)
+    seats.add_many([Seat(rank=1, owner="a" * 2**20), Seat(rank=2, owner="b")])
+    with refused("order_by", "too long for a cursor"):
+        seats.page(order_by=Seat.owner, limit=1)

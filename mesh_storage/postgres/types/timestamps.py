@@ -23,7 +23,9 @@ _OUT_OF_RANGE = re.compile(rb"(-infinity|.* BC)|infinity|\d{5,}-.*")
 _SIGN = 0x80
 
 
-class _Loader(Loader):
+class _TextLoader(Loader):
+    format = Format.TEXT
+
     def __init__(self, oid: int, context: AdaptContext | None = None) -> None:
         super().__init__(oid, context)
         exact = psycopg.adapters.get_loader(oid, self.format)
@@ -41,18 +43,11 @@ class _Loader(Loader):
         return exact
 
     def nearest(self, data: bytes) -> datetime | None:
-        raise NotImplementedError
-
-
-class _TextLoader(_Loader):
-    format = Format.TEXT
-
-    def nearest(self, data: bytes) -> datetime | None:
         beyond = _OUT_OF_RANGE.fullmatch(data)
         return beyond and (MIN_TIME if beyond[1] else MAX_TIME)
 
 
-class _BinaryLoader(_Loader):
+class _BinaryLoader(_TextLoader):
     format = Format.BINARY
 
     def nearest(self, data: bytes) -> datetime | None:
