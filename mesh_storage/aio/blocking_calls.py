@@ -29,7 +29,6 @@ class AsyncOpening:
     def __init__(self, settings: Settings, make: Callable[[Server], AsyncMeshStorage]) -> None:
         self._settings = settings
         self._make = make
-        self._storage: AsyncMeshStorage | None = None
 
     def __await__(self) -> Generator[object, None, AsyncMeshStorage]:
         """Open the storage. The caller must close it."""
@@ -40,8 +39,7 @@ class AsyncOpening:
         return self._storage
 
     async def __aexit__(self, *_: object) -> None:
-        if self._storage is not None:
-            await self._storage.close()
+        await self._storage.close()
 
     async def _open(self) -> AsyncMeshStorage:
         try:

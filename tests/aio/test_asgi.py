@@ -33,6 +33,8 @@ def test_connected_client_gets_deliveries_with_the_options_of_claim(run):
             await asgi.long_poll(storage, events.get, "b", limit=0)
         with refused("receive"):
             await asgi.long_poll(storage, events, "b")
+        with refused("storage"):
+            await asgi.long_poll(storage.messages, events.get, "b")
 
     run(handle)
 

@@ -17,6 +17,7 @@ import psycopg
 import pytest
 
 from mesh_storage import Cached, ConfigurationError, MeshStorage, UnitOfWork
+from mesh_storage.cache import change_tracker
 from mesh_storage.testing import Databases
 from tests.cache.conftest import LATEST, NEVER, POLL, entries_of, put
 from tests.replicas.conftest import deployed
@@ -258,3 +259,21 @@ def test_cached_read_on_standby_raises_configuration_error(open_storage: Open, p
         cached = storage.cached(redis_url)
         with pytest.raises(ConfigurationError, match="target_session_attrs=read-write"):
             cached.state.find("a")
+
+
+@pytest.mark.parametrize("reason", ["too many", "too old"])
+def test_forgotten_change_does_not_revive_stale_entry(storage, redis_url, monkeypatch, reason):
+    put(storage, "old")
+    cached = storage.cached(redis_url, poll=NEVER, max_age=3600)
+    assert cached.runtime_config.value("a") == "old"
+    put(storage, "new")
+    now = change_tracker.now
+    for days in (1, 2, 3):
+        if reason == "too many":
+            monkeypatch.setattr(change_tracker, "_MAX_KEYS", 0)
+        else:
+            monkeypatch.setattr(change_tracker, "now", lambda days=days: now() + days * 86_400)
+        put(storage, days, "b")
+        assert cached.runtime_config.value("b") == days
+    monkeypatch.setattr(change_tracker, "now", now)
+    assert cached.runtime_config.value("a") == "new"

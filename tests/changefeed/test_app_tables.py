@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import Batch, CompactedError, InvalidInputError, MeshStorage, SchemaMismatchError, schema
+from mesh_storage import Batch, CompactedError, InvalidInputError, MeshStorage, Node, SchemaMismatchError, schema
 from tests.support import both_apis, roles
 from tests.support.app_migrations import migrate
 from tests.support.helpers import POLL, Raw, cursor, keys, put, refused, since
@@ -226,3 +226,8 @@ def test_mirror_of_app_table_reloads_after_truncate(storage: MeshStorage, raw: R
         while "3" not in mirror["sites"]:
             assert mirror.wait(10)
         assert mirror["sites"] == {"3": {"id": 3, "name": "west"}}
+
+
+def test_table_cannot_be_named_in_two_ways(storage: MeshStorage) -> None:
+    with refused("aggregates", "two ways"):
+        storage.watch("nodes", Node)

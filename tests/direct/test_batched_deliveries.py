@@ -141,3 +141,22 @@ def test_long_poll_finds_a_backdated_delivery(storage, raw):
         wait_for_polls(2)
         raw.execute("UPDATE mesh_deliveries SET available_at = now() - interval '1 day'")
     assert ids(poll.result()) == ["m-1"]
+
+
+def test_claims_for_sequences_of_one_receiver_share_one_statement(storage):
+    storage.messages.send_many([message(1, "p"), message(2, "q")])
+    with executed() as statements:
+        claimed = outcomes(storage, [partial(storage.messages.claim, names) for names in (["p"], ("q",))])
+    assert [*map(ids, claimed)] == [["m-1"], ["m-2"]]
+    assert sum("UPDATE mesh_deliveries" in sql for sql in statements) == 1
+
+
+def test_ack_rejects_wrong_types_and_stores_result_too_large_for_a_batch(storage):
+    storage.messages.send(message(1))
+    (delivery,) = storage.messages.claim("b")
+    for claims, result in ([delivery, 1], None), (delivery, 1):
+        with pytest.raises(InvalidInputError):
+            storage.messages.ack(claims, result=result)
+    large = bytes(MAX_VALUE_SIZE + 1)
+    storage.messages.ack(delivery, result=large)
+    assert [outcome.result for outcome in storage.messages.results("m-1").items] == [large]

@@ -12,10 +12,11 @@ import pytest
 from sqlalchemy import ARRAY, Integer, Text, TypeDecorator, Uuid, create_engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from mesh_storage import NotFoundError
+from mesh_storage import MeshStorageError, NotFoundError
 from tests.support import batches
 from tests.support.batches import outcomes
 from tests.support.helpers import at_once, executed, opened
+from tests.telemetry.recorder import Recorder
 
 always_batched = batches.always_batched
 pytestmark = pytest.mark.usefixtures("always_batched")
@@ -101,3 +102,16 @@ def test_model_with_a_session_listener_is_never_batched(url: str) -> None:
     with opened(url, session_class=maker) as storage:
         assert [each.number for each in at_once(6, lambda: storage.repository(Reading).get(ID, 1))] == [1] * 6
     assert len(seen) == 6
+
+
+def test_failed_conversion_of_returned_value_reports_possible_commit(url: str, raw) -> None:
+    recorder = Recorder()
+    with opened(url, recorder.telemetry()) as storage:
+        token = READER.set(None)
+        try:
+            with pytest.raises(MeshStorageError, match="TypeError after its write") as raised:
+                storage.repository(Reading).add(Reading(note="", device=ID, number=2, samples=[]))
+        finally:
+            READER.reset(token)
+    assert raised.value.committed == "unknown"
+    assert raw.execute("SELECT count(*) FROM readings").fetchone() == (2,)

@@ -252,3 +252,9 @@ def test_direct_write_is_retried_after_a_read_only_server_rejects_it(storage: Me
     with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_state"):
         assert storage.state.put("a", b"1").value == b"1"
         assert raw.execute("SELECT last_value FROM calls").fetchone() == (2,)
+
+
+def test_batchable_writes_reject_wrong_types(storage: MeshStorage) -> None:
+    for write in storage.messages.store, storage.messages.send, lambda key: storage.state.put(key, b""):
+        with pytest.raises(InvalidInputError):
+            write([])

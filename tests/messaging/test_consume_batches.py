@@ -11,7 +11,7 @@ from sqlalchemy import text
 
 from mesh_storage import SerializationError, UnavailableError
 from tests.support import both_apis
-from tests.support.helpers import HOUR, claim, consume_all, dead, ids, logged, send, stored
+from tests.support.helpers import HOUR, claim, consume_all, dead, ids, listening, logged, refused, send, stored
 from tests.support.processes import eventually
 
 # Shared fixtures
@@ -156,3 +156,53 @@ def test_crashing_message_does_not_dead_letter_its_batch(mesh_storage, mesh_stor
     drain(mesh_storage, max_attempts=1)
     assert raw.execute(ROWS).fetchall() == [("m-2", "dead", 1)]
     assert stored(mesh_storage) == ["m-1", "m-3"]
+
+
+class Interrupt(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_interrupted_batch_is_rolled_back_and_due_again(storage, concurrency, is_stopping):
+    stop = threading.Event()
+
+    def handle(uow, _):
+        uow.state.put("k", b"")
+        if is_stopping:
+            stop.set()
+        raise Interrupt
+
+    send(storage, 1, 2)
+    with pytest.raises(Interrupt):
+        storage.consume_batches("b", handle, concurrency=concurrency, lease=HOUR, poll=60, stop=stop)
+    assert stored(storage) == []
+    assert sorted(ids(claim(storage))) == ["m-1", "m-2"]
+
+
+def test_stop_releases_suspects_that_have_not_started(storage, raw):
+    stop = threading.Event()
+    send(storage, 1, 2, 3)
+    claim(storage)
+    raw.execute("UPDATE mesh_deliveries SET available_at = now()")
+    storage.consume_batches("b", lambda *_: stop.set(), concurrency=2, lease=HOUR, stop=stop)
+    assert [delivery.attempts for delivery in claim(storage)] == [2, 2]
+
+
+def test_concurrent_consumer_continues_after_failed_claim(storage):
+    stop = threading.Event()
+    errors = [UnavailableError("injected", retryable=True)]
+
+    def fail_once(_connection, _cursor, statement, *_):
+        if errors and "mesh_deliveries" in statement:
+            raise errors.pop()
+
+    send(storage, 1)
+    with listening("before_cursor_execute", fail_once):
+        storage.consume_batches("b", lambda *_: stop.set(), concurrency=2, poll=0.02, stop=stop)
+    assert errors == storage.messages.deliveries("b").items == []
+
+
+def test_consumer_needs_a_receiver(storage):
+    with refused("receiver", "at least one"):
+        storage.consume_batches([], lambda *_: None)

@@ -103,3 +103,12 @@ def test_message_page_applies_since_and_until_together_with_cursor(uow: UnitOfWo
     assert ids(uow.messages.page(until=3, after=early).items) == ["m1", "m2"]
     assert ids(uow.messages.page(until=3, after=late).items) == []
     assert ids(uow.messages.page(since=2, after=late).items) == ["m5"]
+
+
+@pytest.mark.parametrize("queued", [[], ["1", "2"]])
+def test_delete_by_criteria_continues_after_full_pages(storage, monkeypatch, queued):
+    storage.messages.send_many(message(id=name) for name in queued)
+    storage.messages.store_many([*(message(id=name) for name in "3456"), message(id="newer", timestamp=6)])
+    monkeypatch.setattr("mesh_storage.sync.repositories.messages.MAX_ROWS", 2)
+    assert storage.messages.delete_many(Message.timestamp == 5) == 4
+    assert [name for name in [*"123456", "newer"] if storage.messages.find(name)] == [*queued, "newer"]

@@ -7,11 +7,11 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import Engine, event
+from sqlalchemy import Engine, event, select
 from sqlalchemy.engine import ExceptionContext, ExecutionContext
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DisconnectionError, IntegrityError, InvalidatePoolError
 
-from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError
+from mesh_storage import AlreadyExistsError, ConfigurationError, MeshStorage, MeshStorageError, UnavailableError
 from tests.support import both_apis, reusable_database
 from tests.support.helpers import node
 
@@ -93,3 +93,46 @@ def test_handle_error_listener_can_replace_exception(storage: MeshStorage, liste
     storage.run(lambda uow: uow.nodes.add(node()))
     with pytest.raises(MeshStorageError, match="taken"), storage.begin() as uow:
         uow.nodes.add(node())
+
+
+@pytest.mark.parametrize(("name", "returned"), [("before_execute", (select(1), [], {})), ("do_execute", True)])
+def test_listener_cannot_silently_drop_a_write(storage, listen, name, returned):
+    storage.state.count()
+    listen(name, lambda *_: returned, retval=True)
+    with pytest.raises(ConfigurationError, match=f"a {name} listener"):
+        storage.state.put("k", b"")
+
+
+def test_listener_cursor_describes_its_latest_statement(storage, listen):
+    heard = []
+
+    def query(_connection, cursor, *_):
+        heard.append(cursor.statusmessage)
+        cursor.execute("VALUES (1), (2)")
+        heard.extend([cursor.rowcount, cursor.description[0].name, [*cursor]])
+
+    storage.state.count()
+    listen("after_cursor_execute", query)
+    assert storage.state.count() == 0
+    assert heard == ["SELECT 1", 2, "column1", [(1,), (2,)]]
+
+
+@pytest.mark.parametrize("error", [DisconnectionError, InvalidatePoolError])
+def test_checkout_fails_after_listener_rejects_two_connections(storage, listen, error):
+    errors = [error(), error()]
+
+    def reject(*_):
+        if errors:
+            raise errors.pop()
+
+    listen("checkout", reject)
+    with pytest.raises(UnavailableError, match="rejected two"), storage.begin():
+        pass
+    assert storage.state.count() == 0
+
+
+def test_database_error_in_checkout_listener_is_translated(storage, listen):
+    listen("checkout", lambda connection, *_: connection.cursor().execute("SELECT 1 / 0"))
+    with pytest.raises(MeshStorageError) as raised:
+        storage.state.count()
+    assert raised.value.sqlstate == "22012"

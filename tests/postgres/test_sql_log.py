@@ -5,7 +5,7 @@ import logging
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from psycopg.sql import Literal
+from psycopg.sql import SQL, Literal
 from sqlalchemy import text
 
 from mesh_storage import Node
@@ -50,3 +50,11 @@ def test_log_contains_no_values(storage, log):
 def test_log_masks_any_quoted_literal(log, values):
     log_statement("SELECT " + ", ".join(Literal(value).as_string() for value in values) + ' FROM "it\'s", t1')
     assert log.messages[-1] == "SELECT " + ", ".join("?" * len(values)) + ' FROM "it\'s", t1'
+
+
+def test_log_shows_composed_driver_statement_after_its_begin(uow, log):
+    driver = uow.session.connection().connection
+    uow.commit()
+    driver.execute(SQL("SELECT {}").format("secret"))
+    assert log.messages[-2].startswith("BEGIN")
+    assert log.messages[-1] == "SELECT ?"

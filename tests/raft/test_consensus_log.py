@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from mesh_storage import ConflictError, InvalidInputError, LogEntry, MeshStorage, NotFoundError, UnitOfWork
+from mesh_storage.raft import sql as raft_sql
 from tests.support import reusable_database, sync_api
 from tests.support.helpers import LAST
 
@@ -105,3 +106,18 @@ def test_consensus_log_calls_read_few_rows_in_long_log(storage: MeshStorage, nam
                 before = connection.exec_driver_sql(read).scalar_one()
                 call(uow.consensus_log.group(name))
                 assert connection.exec_driver_sql(read).scalar_one() - before < 30
+
+
+@pytest.mark.parametrize(("compacted", "intact"), [("", "a"), ("a", "b")])
+def test_maintain_deletes_only_the_rows_that_compact_left(storage, raw, monkeypatch, compacted, intact):
+    monkeypatch.setattr("mesh_storage.sync.repositories.consensus_log._MAX_DELETED", 1)
+    monkeypatch.setattr(raft_sql, "STEP", 2)
+    logs = [storage.consensus_log.group(name) if name else storage.consensus_log for name in (compacted, intact)]
+    for log in logs:
+        log.append_entries(1, 0, 0, [(1, index, index) for index in range(1, 11)], 10)
+    logs[0].compact(8)
+    rows = f"SELECT FROM {raft_sql.SEED._table} UNION ALL SELECT FROM {raft_sql.GROUPS._table}"
+    assert raw.execute(rows).rowcount > 14
+    storage.maintain()
+    assert raw.execute(rows).rowcount == 12
+    assert [(len(log.range(1, LAST)), log.verify()) for log in logs] == [(2, []), (10, [])]

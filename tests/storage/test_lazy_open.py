@@ -9,6 +9,7 @@ from mesh_storage import (
     ClosedError,
     ConfigurationError,
     MeshStorage,
+    MeshStorageError,
     SchemaMismatchError,
     Telemetry,
     UnavailableError,
@@ -16,6 +17,7 @@ from mesh_storage import (
 )
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support.both_apis import Blocking, loop_in_a_thread
+from tests.support.helpers import refused
 
 
 @pytest.fixture(params=["sync", "asyncio"])
@@ -80,3 +82,13 @@ def test_lazy_async_storage_may_still_be_awaited(mesh_storage_url):
             return await storage.state.count()
 
     assert asyncio.run(count()) == 0
+
+
+def test_lazy_must_be_a_boolean():
+    with refused("lazy"):
+        MeshStorage.open("memory:", lazy="no")
+
+
+def test_eager_open_needs_an_asyncio_loop():
+    with pytest.raises(MeshStorageError, match="running asyncio event loop"):
+        next(AsyncMeshStorage.open("memory:").__await__())

@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy import select
 
-from mesh_storage import MeshStorage, Telemetry, UnavailableError
+from mesh_storage import MeshStorage, Node, Telemetry, UnavailableError
 from mesh_storage.sync.postgres.connection import ServerConnection
 from tests.support.helpers import opened
 from tests.telemetry.recorder import Recorder
@@ -126,3 +126,11 @@ def test_slow_unit_of_work_log_lists_repository_calls(mesh_storage_url: str, cap
     assert record["calls"] == {"state.put": 2, "messages.stream": 1}
     assert record["repositories"] == ["state", "messages", "session"]
     assert record["message"].endswith("used state.put (2 times), messages.stream, session")
+
+
+def test_model_repository_records_exhausted_stream_and_keeps_its_attributes(measured, recorder):
+    with measured.begin() as uow:
+        nodes = uow.repository(Node)
+        assert nodes.fallback_reasons == ()
+        assert [*nodes.stream()] == []
+    assert recorder.attributes("error.type", "nodes.stream") == [None]

@@ -6,8 +6,10 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
 
+import psycopg
 import pytest
 from sqlalchemy import text
+from sqlalchemy.exc import InvalidRequestError
 
 from mesh_storage import Mesh, MeshStorage, MeshStorageError, SerializationError, StorageTimeoutError, UnitOfWork
 from mesh_storage.postgres import prepared
@@ -131,3 +133,21 @@ def test_serialization_failure_stays_retryable_after_later_session_query_fails(a
 def test_transaction_timeout_is_raised_even_if_no_statement_ran(alone: MeshStorage, raw: Raw) -> None:
     with pytest.raises(StorageTimeoutError), alone.begin(timeout=0.1, read_only=True):
         raw.execute("SELECT pg_sleep(0.2)")
+
+
+def test_driver_commit_of_aborted_transaction_raises(storage: MeshStorage) -> None:
+    with storage.unit_of_work() as uow:
+        uow.state.put("k", b"")
+        driver = uow.session.connection().connection
+        with pytest.raises(psycopg.errors.DivisionByZero):
+            driver.execute("SELECT 1 / 0")
+        with pytest.raises(psycopg.errors.InFailedSqlTransaction):
+            driver.commit()
+    assert stored(storage) == []
+
+
+def test_session_connection_cannot_be_detached(uow: UnitOfWork) -> None:
+    connection = uow.session.connection()
+    with pytest.raises(InvalidRequestError, match="cannot be detached"):
+        connection.detach()
+    assert not connection.connection.is_detached
