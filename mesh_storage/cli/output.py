@@ -41,10 +41,10 @@ def show(text: str, *, error: bool = False) -> None:
     try:
         print(printable(text).encode(encoding, "backslashreplace").decode(encoding), file=stream, flush=True)
     except OSError as problem:
-        if not is_broken_pipe(problem):
-            raise
-        # The reader closed the pipe, as `| head` does. Discard further output instead of failing the command.
         discard_output(stream)
+        if not is_broken_pipe(problem):  # A reader that closes the pipe, as `| head` does, must not fail the command.
+            show(f"mesh-storage: cannot write the output: {problem.strerror}", error=True)
+            raise SystemExit(Exit.FAILED) from None
 
 
 def discard_output(stream: TextIO) -> None:

@@ -20,7 +20,7 @@ from mesh_storage.cli import Exit, main
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import roles
 from mesh_storage.testing import Databases
-from tests.backup.helpers import definition, run, server_of, texts
+from tests.backup.helpers import definition, rewrite, run, server_of, texts
 
 pytestmark = pytest.mark.slow
 
@@ -371,3 +371,14 @@ def test_restore_error_names_table_when_existing_enum_is_missing_value(
     with pytest.raises(ConflictError, match=r"do not fit the column types of the existing table public\.sites"):
         backup.restore(bare, tmp_path / "backup")
     assert texts(bare, "SELECT to_regclass('nodes')") == [None]
+
+
+def test_restore_leaves_table_that_is_in_the_dump_but_not_in_the_manifest(server: Server, tmp_path: Path) -> None:
+    run(server, "CREATE TABLE notes AS SELECT 1 AS id")
+    manifest = backup.backup(server, tmp_path / "backup", tables=["notes"])
+    rewrite(
+        tmp_path / "backup", own=None, rows={name: count for name, count in manifest.rows.items() if name != "notes"}
+    )
+    run(server, "UPDATE notes SET id = 2")
+    backup.restore(server, tmp_path / "backup", overwrite=True)
+    assert rows_of(server, "notes") == ["(2)"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import hashlib
 import inspect
 import itertools
@@ -13,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -276,3 +278,19 @@ def test_async_backup_and_restore_report_progress_on_event_loop_thread(
         asyncio.run(main(target))
         assert seen == {(step, threading.get_ident()) for step in ("dump", "sum", "check", "load", "index")}
         assert contents(server_of(target)) == contents(server_of(mesh_storage_url))
+
+
+@pytest.mark.slow
+def test_backup_reports_refused_connection(server: Server, tmp_path: Path) -> None:
+    with pytest.raises(MeshStorageError, match="does not exist"):
+        backup.backup(Server({**server.connect, "dbname": "missing"}), tmp_path / "backup")
+
+
+@pytest.mark.slow
+def test_backup_that_cannot_be_renamed_is_removed(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Path, "rename", Mock(side_effect=OSError(errno.EIO, "bad disk")))
+    with pytest.raises(MeshStorageError, match="bad disk"):
+        backup.backup(server, tmp_path / "backup")
+    assert not [*tmp_path.glob("*backup*")]

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, MeshStorageError, backup, schema
+from mesh_storage import (
+    ConfigurationError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    UnavailableError,
+    backup,
+    schema,
+)
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.client_tools import ClientTools
 from mesh_storage.embedded.server import programs
@@ -253,3 +263,35 @@ def test_backup_over_tls_requires_client_tools_with_tls_support(
         with pytest.raises(ConfigurationError, match=r"with TLS, none found; install postgresql-client-15$"):
             backup.backup(server, tmp_path / "other")
         backup.restore(server, tmp_path / "backup")  # pg_restore does not connect to the server.
+
+
+def test_killed_pg_dump_is_reported_and_leaves_no_backup(server: Server, tmp_path: Path, only: Only) -> None:
+    only(both(tmp_path / "bin", "99.1", "kill -KILL $$"))
+    with pytest.raises(UnavailableError, match="pg_dump was terminated by the signal SIGKILL"):
+        backup.backup(server, tmp_path / "backup")
+    assert not [*tmp_path.glob("*backup*")]
+
+
+def test_restore_changes_nothing_if_temporary_directory_is_full(
+    server: Server, saved: Saved, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = contents(server)
+    monkeypatch.setattr("tempfile.TemporaryDirectory", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    with pytest.raises(UnavailableError, match="a temporary file cannot be written: full"):
+        backup.restore(server, saved.path, overwrite=True)
+    assert contents(server) == before
+
+
+def test_psql_is_taken_from_first_installation_that_has_it(tmp_path: Path, only: Only) -> None:
+    only(both(tmp_path / "a", "18.1"), both(tmp_path / "b", "18.1"))
+    with pytest.raises(ConfigurationError, match="psql was not found; install"):
+        client_tools.find_psql()
+    program(tmp_path / "b", "psql", "18.1")
+    assert client_tools.find_psql() == tmp_path / "b/psql"
+
+
+def test_old_pg_dump_needs_a_file_of_system_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_tools, "same_server", lambda _: ({"PGSSLROOTCERT": "system"}, ""))
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "missing"))
+    with pytest.raises(ConfigurationError, match="does not support sslrootcert=system"):
+        client_tools.environment_for(ClientTools(tmp_path, "15.1"), Mock(), None)

@@ -166,3 +166,9 @@ def test_restore_rejects_backup_without_version_table(server: Server, backup_cop
     del rows["mesh_alembic_version"]
     rewrite(backup_copy, rows=rows)
     check_refused(server, backup_copy, errors.InvalidInputError, "lacks the tables mesh_alembic_version")
+
+
+def test_restore_names_foreign_key_whose_unique_key_is_migrated_away(server: Server, saved: Saved) -> None:
+    downgrade(server, "0009")
+    run(server, "CREATE TABLE alerts (node text CONSTRAINT by_name REFERENCES nodes (node_name))")
+    check_refused(server, saved.path, errors.ConflictError, "by_name.* refers to a column or key that does not exist")

@@ -1,11 +1,17 @@
 """Label and find nodes, manage single messages, and read the tables in a narrow terminal."""
 
+import errno
+import io
 import sys
+from contextlib import redirect_stdout
+from dataclasses import replace
+from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from rich.cells import cell_len
 
-from mesh_storage import Node
+from mesh_storage import MeshStorage, Node, UnavailableError
 from mesh_storage.cli import Exit
 from mesh_storage.cli.data import display
 from tests.cli import test_data_commands
@@ -114,3 +120,61 @@ def test_wide_characters_wrap_without_loss(call, mesh_storage, monkeypatch):
     shown = call("nodes", "show", "d")[1]
     assert max(map(cell_len, shown.splitlines())) <= 80
     assert shown.count("東") == 100
+
+
+@pytest.mark.slow
+def test_backlog_lists_ordering_keys_behind_a_dead_letter(call, mesh_storage):
+    mesh_storage.messages.send(message(1), receivers=["worker"], key="firmware")
+    mesh_storage.messages.bury(mesh_storage.messages.claim("worker"), "failed")
+    assert "behind a failed delivery: firmware" in call("queue", "backlog", "worker")[1]
+
+
+@pytest.mark.slow
+def test_health_describes_each_replica(call, mesh_storage, monkeypatch):
+    replicas = (
+        Mock(address="a", connected=True, lag_bytes=8, lag=timedelta(seconds=2), error=None),
+        Mock(address="b", connected=True, lag_bytes=None, lag=None, error=None),
+        Mock(address="c", connected=False, lag_bytes=None, lag=None, error=UnavailableError("down")),
+    )
+    monkeypatch.setattr(MeshStorage, "health", Mock(return_value=replace(mesh_storage.health(), replicas=replicas)))
+    assert "replica a: 8 bytes behind; replica b: lag unknown; replica c: down" in call("health")[1]
+    status, answer, _ = call("health", "--json")
+    assert status == Exit.OK
+    assert [(replica["lag_s"], replica["error"]) for replica in answer["replicas"]] == [
+        (2, None),
+        (None, None),
+        (None, "UnavailableError"),
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["export", "nodes list"])
+@pytest.mark.parametrize(("number", "expected"), [(errno.ENOSPC, Exit.FAILED), (errno.EPIPE, Exit.OK)])
+def test_stdout_error_fails_the_command_unless_the_reader_left(call, tmp_path, command, number, expected):
+    class FailingFile(io.FileIO):
+        write = Mock(side_effect=OSError(number, "no room"))
+
+    with io.TextIOWrapper(FailingFile(tmp_path / "out", "w"), encoding="utf-8") as stdout, redirect_stdout(stdout):
+        status, _, error = call(*command.split())
+    assert (status, "no room" in error) == (expected, expected == Exit.FAILED)
+
+
+@pytest.mark.slow
+def test_import_preview_shows_missing_value_as_null(call, tmp_path):
+    (tmp_path / "a.csv").write_text("name,ip_address,region_id\nc,10.0.0.3,new\n")
+    assert "region_id NULL -> 'new'" in call("import", tmp_path / "a.csv", "--dry-run")[1]
+
+
+@pytest.mark.slow
+def test_empty_mesh_gets_join_key_and_is_deleted_without_confirmation(call, monkeypatch):
+    call("meshes", "add", "lab")
+    monkeypatch.setattr(sys, "stdin", io.StringIO("hush-hush\n"))
+    assert call("meshes", "set", "lab", "--join-key-stdin")[0] == Exit.OK
+    assert call("meshes", "delete", "lab", "--json")[1] == {"deleted": "lab", "nodes": 0, "routes": 0}
+
+
+@pytest.mark.slow
+def test_node_listing_continues_after_the_first_page(call, mesh_storage):
+    names = [f"n{number:03}" for number in range(1000)]
+    mesh_storage.nodes.add_many([Node(name=name, ip_address="10.0.0.4") for name in names])
+    assert listed(call, "nodes list") == [*"abc", *names]

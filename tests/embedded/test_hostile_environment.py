@@ -18,6 +18,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -25,7 +26,7 @@ from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 from pydantic import SecretStr
 
-from mesh_storage import MeshStorage, Settings
+from mesh_storage import ConfigurationError, MeshStorage, Settings, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.testing import databases
@@ -394,3 +395,45 @@ def test_embedded_server_restart_waits_for_old_backends_to_exit(tmp_path: Path) 
             return postmaster(home) != pid
 
         assert eventually(answered_by_the_next)
+
+
+@pytest.mark.parametrize(
+    ("uid", "function", "error", "cause"),
+    [
+        (0, "pwd.getpwnam", KeyError, "no account 'postgres' or 'nobody'"),
+        (0, "os.chown", PermissionError, "root cannot switch to the account"),
+        (54321, "pwd.getpwuid", KeyError, "requires a user name for uid 54321"),
+    ],
+)
+def test_unusable_account_is_reported(tmp_path: Path, uid: int, function: str, error: type, cause: str) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: uid)
+        patch.setattr(function, Mock(side_effect=error))
+        with pytest.raises(ConfigurationError, match=cause):
+            MeshStorage.open(f"embedded:{tmp_path}/db")
+
+
+@pytest.mark.parametrize(
+    ("module", "cause"),
+    [(None, r"\[embedded\]"), (SimpleNamespace(user_data_path=Mock(side_effect=RuntimeError)), "no home directory")],
+)
+def test_unknown_default_directory_is_reported(monkeypatch: pytest.MonkeyPatch, module: Any, cause: str) -> None:
+    monkeypatch.setitem(sys.modules, "platformdirs", module)
+    with pytest.raises(ConfigurationError, match=cause):
+        MeshStorage.open("embedded:")
+
+
+@pytest.mark.parametrize(
+    ("function", "outcome", "error", "cause"),
+    [
+        ("shutil.disk_usage", lambda _: SimpleNamespace(free=0), UnavailableError, "not enough space"),
+        ("tempfile.mkdtemp", PermissionError, ConfigurationError, "no usable directory"),
+    ],
+)
+def test_temporary_server_reports_unusable_disk(
+    monkeypatch: pytest.MonkeyPatch, function: str, outcome: Any, error: type[Exception], cause: str
+) -> None:
+    monkeypatch.delenv("MESH_STORAGE_TEST_URL", raising=False)
+    monkeypatch.setattr(function, Mock(side_effect=outcome))
+    with pytest.raises(error, match=cause), databases():
+        pass

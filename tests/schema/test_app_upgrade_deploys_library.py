@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+from argparse import Namespace
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -16,7 +17,15 @@ from alembic import command
 from alembic.util import CommandError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from mesh_storage import ConfigurationError, ConflictError, MeshStorage, MeshStorageError, SchemaMismatchError, schema
+from mesh_storage import (
+    ConfigurationError,
+    ConflictError,
+    MeshStorage,
+    MeshStorageError,
+    SchemaMismatchError,
+    StorageTimeoutError,
+    schema,
+)
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.pgbouncer import pgbouncer
 from tests.support.schema_helpers import acting_as, check, execute, new_role, rows
@@ -213,3 +222,24 @@ def test_failed_library_upgrade_on_autocommit_connection_is_rolled_back(url: str
         with pytest.raises(MeshStorageError, match="mesh_node_state"):
             command.upgrade(environment.config(connection=connection), "head")
         assert connection.exec_driver_sql("SELECT to_regclass('nodes')").scalar() is None
+
+
+def test_partly_committed_revision_is_not_replayed_after_reading(
+    mesh_storage_url: str, environment: Environment
+) -> None:
+    environment.revise(
+        "with op.get_context().autocommit_block(): op.execute('CREATE TABLE copied (id int)')\n"
+        "    op.execute('INSERT INTO copied VALUES (1) RETURNING id')\n"
+        "    op.execute('DO $$ BEGIN RAISE lock_not_available; END $$')"
+    )
+    with pytest.raises(StorageTimeoutError, match="because it has read rows"):
+        environment.upgrade(mesh_storage_url)
+    assert rows(mesh_storage_url, "TABLE copied") == []
+
+
+def test_alembic_command_line_explains_missing_privilege(mesh_storage_url: str, environment: Environment) -> None:
+    environment.revise("op.execute('SET LOCAL ROLE pg_monitor'); op.execute('DELETE FROM alerts')")
+    config = environment.config(url=mesh_storage_url)
+    config.cmd_opts = Namespace(x=None)
+    with pytest.raises(CommandError, match=r"lacks a privilege .*permission denied for table alerts"):
+        command.upgrade(config, "head")

@@ -356,3 +356,10 @@ def test_downgrade_logs_grants_that_it_drops(admin: Connection, log_in: As, capl
     with MeshStorage.open(log_in(SERVICE)) as storage:
         health = storage.health()
     assert (health.ok, len(health.missing_privileges), health.error) == (False, 15, None)
+
+
+def test_granting_to_a_superuser_warns(mesh_storage_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with new_role(mesh_storage_url) as role:
+        execute(mesh_storage_url, f"ALTER ROLE {role} SUPERUSER")
+        assert main(["roles", "--url", mesh_storage_url, "--service", role, "--apply"]) == Exit.OK
+    assert "everything, as a superuser" in caplog.text

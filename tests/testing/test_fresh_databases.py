@@ -10,7 +10,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -164,3 +164,19 @@ def test_databases_of_killed_run_are_dropped_by_next_run(
     assert eventually(dropped)
     with MeshStorage.open(mesh_storage_url) as storage:
         assert storage.health().ok
+
+
+@pytest.mark.slow
+def test_prepare_runs_once_and_each_database_gets_its_rows(connect: dict[str, Any]) -> None:
+    prepared: list[str] = []
+
+    def prepare(url: str) -> None:
+        prepared.append(url)
+        with psycopg.connect(url) as connection:
+            connection.execute("CREATE TABLE seeds AS SELECT 1 AS id")
+
+    with closing(Databases(connect, prepare)) as databases:
+        for _ in range(2):
+            with databases.fresh() as url, psycopg.connect(url) as connection:
+                assert connection.execute("DELETE FROM seeds RETURNING id").fetchall() == [(1,)]
+    assert len(prepared) == 1

@@ -184,3 +184,24 @@ def test_workbook_requires_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setitem(sys.modules, "defusedxml", None)
     with pytest.raises(ConfigurationError, match="Excel files require"):
         read(tmp_path, b"", "a.xlsx")
+
+
+def test_workbook_cell_limit_counts_all_sheets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    workbook = openpyxl.Workbook()
+    for title in "ab":
+        workbook.create_sheet(title).append(["name", "ip_address"])
+    workbook.save(tmp_path / "a.xlsx")
+    monkeypatch.setattr("mesh_storage.topology.xlsx_format._MAX_CELLS", 3)
+    with pytest.raises(InvalidInputError, match="too many cells"):
+        topology.read_file(tmp_path / "a.xlsx")
+
+
+def test_error_counts_the_kinds_of_problems_that_it_omits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("mesh_storage.topology.records._MAX_GROUPS", 1)
+    with pytest.raises(topology.InvalidFileError, match="and 2 more kinds of problems"):
+        read(tmp_path, "source,target,bidirectional,cost,latency_ms\na,b,maybe,1,1\na,c,true,x,1\na,d,true,1,x\n")
+
+
+def test_labels_column_is_read_beside_unknown_columns(tmp_path: Path) -> None:
+    (node,) = read(tmp_path, 'name,ip_address,labels,rack\na,10.0.0.1,"{""site"": ""ams""}",7\n').nodes
+    assert node.values["labels"] == {"site": "ams"}
