@@ -452,7 +452,9 @@ def _field(error: psycopg.Error) -> str | None:
 
     (table, constraint) = _get_table_and_constraint(error)
     column = error.diag.column_name
-    column = column or (constraint and constraint.removeprefix(f"{table}_").removesuffix("_check"))
+    # PostgreSQL names a check on several columns `{table}_check`, followed by a number if that name is taken.
+    if not column and constraint and constraint.rstrip("0123456789") != f"{table}_check":
+        column = constraint.removeprefix(f"{table}_").removesuffix("_check")
     return table and column and (attribute_of(table, column) or column)
 
 

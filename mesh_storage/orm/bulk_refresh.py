@@ -47,12 +47,13 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     )
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
     refreshed: list[Any] = []
+    has_unmatched_rows = False
     for row in session.connection().execute(query).all():
         values: tuple[Any, ...] = tuple(row)
-        entity = by_identity.pop(values[: len(key)], None)
-        # A returned row may match no object if the column type represents the primary key differently than the object
-        # does.
+        identity = inspect(entities[0]).identity if len(entities) == 1 else values[: len(key)]
+        entity = by_identity.pop(identity, None)
         if entity is None:
+            has_unmatched_rows = True
             continue
         if has_listeners:
             refreshed.append(entity)
@@ -61,6 +62,9 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     if refreshed:
         undeferred = (undefer(mapper.column_attrs[name].class_attribute) for name in names)
         _refresh(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
+    if has_unmatched_rows:
+        # The server may store a key in another form, such as a padded CHAR. Only it can match those keys to their rows.
+        return [entity for entity in by_identity.values() if _reload(session, mapper, names, [entity])]
     return list(by_identity.values())
 
 

@@ -284,3 +284,9 @@ def test_repr_of_expired_object_shows_primary_key(storage: MeshStorage) -> None:
         uow.session.add(stored)
         uow.session.expire(stored)
         assert repr(stored) == f"Node(id={key!r})"
+
+
+def test_hidden_attribute_can_be_deleted() -> None:
+    mesh = Mesh(name="mesh", join_key_hash="hash")
+    del mesh.join_key_hash
+    assert mesh.join_key_hash is None

@@ -216,3 +216,11 @@ def test_downgrade_does_not_discard_labels_silently(mesh_storage: MeshStorage, m
     mesh_storage.nodes.add(build(labels=SITE))
     with pytest.raises(MeshStorageError, match="label sets of nodes"):
         schema.downgrade("0032", mesh_storage_url)
+
+
+def test_changing_replaced_labels_does_not_affect_node() -> None:
+    node = Node(labels=dict(SITE))
+    replaced = node.labels
+    node.labels = {"site": "fra"}
+    replaced["rack"] = "1"
+    assert node.labels == {"site": "fra"}

@@ -24,9 +24,11 @@ from mesh_storage import (
     NotFoundError,
     Route,
 )
+from tests.replicas.conftest import deployed, reasons, settings_for
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener, unwrapped
 from tests.support.helpers import listed, message, node, refused, undone
+from tests.support.postgres_servers import execute
 
 
 class Application(orm.DeclarativeBase):
@@ -635,3 +637,40 @@ def test_session_flushes_json_changed_in_place_before_bulk_update(uow):
     memo = uow.session.get(Memo, uow.repository(Memo).add(Memo()).id)
     memo.body["a"] = 1
     assert uow.session.execute(sa.update(Memo).values(options={}).returning(Memo.body)).scalar() == {"a": 1}
+
+
+@pytest.mark.slow
+def test_session_stores_float_metric_like_fast_path(uow, maker):
+    first, second = uow.nodes.add_many([node("first"), node("second")])
+    fast = uow.routes.add(Route(source_node_id=first.id, target_node_id=second.id, latency_ms=0.1))
+    event.listen(maker, "before_flush", lambda *_: None)
+    flushed = uow.routes.add(Route(source_node_id=second.id, target_node_id=first.id, latency_ms=0.1))
+    assert flushed.latency_ms == uow.routes.get(flushed.id).latency_ms == uow.routes.get(fast.id).latency_ms
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sa.__version__.startswith("2.0."), reason="SQLAlchemy 2.1 added Session.execution_options")
+def test_execution_options_of_shared_session_apply_to_repository_calls(uow):
+    uow.session.execute(sa.text("CREATE SCHEMA north; CREATE TABLE north.audits AS SELECT 1 AS id, 'north' AS text"))
+    session = unwrapped(uow.session)
+    session = getattr(session, "sync_session", session)
+    session.execution_options = session.execution_options.union({"schema_translate_map": {None: "north"}})
+    audits = uow.repository(Audit)
+    assert audits.fallback_reasons == ("reads, writes, deletes: session option execution_options",)
+    assert audits.get(1).text == "north"
+
+
+@pytest.mark.slow
+def test_session_read_moves_to_primary_when_replica_connection_is_lost(programs, maker, caplog):
+    event.listen(maker, "do_orm_execute", lambda _: None)
+    terminate = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'doomed'"
+    with deployed(programs, standbys=1) as servers:
+        settings = settings_for(servers, application_name="doomed")
+        for api in ("sync", "asyncio"):
+            with opener(api) as opens, opens(session_class=maker, **settings) as storage:
+                added = storage.nodes.add(node(api))
+                with storage.begin(read_only=True, replica=True) as uow:
+                    uow.nodes.count()
+                    assert execute(servers.standbys[0], terminate)
+                    assert uow.nodes.get(added.id).name == api
+    assert reasons(caplog) == ["failed", "failed"]

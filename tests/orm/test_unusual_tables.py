@@ -12,9 +12,9 @@ from decimal import Decimal
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql as pg
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, aliased, foreign, mapped_column, reconstructor, relationship, remote
 
-from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorage, NotFoundError
+from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorage, NotFoundError, schema
 from mesh_storage.models import Base
 from mesh_storage.postgres.prepared import MAX_PREPARED
 from tests.orm.conftest import observed_sessions
@@ -365,12 +365,9 @@ def test_update_compares_version_from_before_application_assigned_it(uow):
 
 
 @pytest.mark.parametrize("call", ["add", "put", "update", "update_many"])
-def test_default_that_only_server_can_convert_falls_back_to_session(uow, call):
+def test_default_that_only_server_can_convert_falls_back_to_session(uow, base, call):
     # The fallback is remembered per model, so each case needs its own.
-    class Local(DeclarativeBase):
-        pass
-
-    class LooseSeat(Local):
+    class LooseSeat(base):
         __tablename__ = Seat.__tablename__
         id: Mapped[int] = mapped_column(primary_key=True)
         rank: Mapped[int] = mapped_column(default=lambda: "7", onupdate=lambda: "7")
@@ -418,3 +415,144 @@ def test_page_rejects_sort_value_too_long_for_cursor(uow):
     seats.add_many([Seat(rank=1, owner="a" * 2**20), Seat(rank=2, owner="b")])
     with refused("order_by", "too long for a cursor"):
         seats.page(order_by=Seat.owner, limit=1)
+
+
+@pytest.fixture
+def base():
+    """Return a declarative base for models whose tables exist only in the test's transaction."""
+    return type("Local", (DeclarativeBase,), {})
+
+
+def create_model(uow, base, key_type=sa.Integer, **types):
+    columns = {name: sa.Column(kind) for name, kind in types.items()}
+    model = type("Item", (base,), {"__tablename__": "items", "id": sa.Column(key_type, primary_key=True), **columns})
+    uow.session.execute(sa.schema.CreateTable(model.__table__))
+    return model
+
+
+@pytest.mark.slow
+def test_update_many_keeps_pending_objects_whose_keys_are_stored_differently(uow, base):
+    model = create_model(uow, base, sa.CHAR(4), rank=sa.Integer)
+    items = uow.repository(model)
+    held = [model(id=key, rank=rank) for rank, key in enumerate(["a", "b", "c", "full"])]
+    uow.session.add_all(held)
+    items.update_many(sa.true(), values={"rank": model.rank + 10})
+    assert [item.rank for item in held] == [10, 11, 12, 13]
+    held[0].rank = 20
+    assert [item.rank for item in items.list()] == [20, 11, 12, 13]
+
+
+@pytest.mark.slow
+def test_model_mapped_to_union_can_be_read_but_not_locked_or_written(uow, base):
+    class Either(base):
+        __table__ = sa.union(sa.select(Seat.__table__.c.id), sa.select(Input.__table__.c.id)).subquery()
+
+    uow.repository(Seat).add(Seat(id=1, rank=1))
+    uow.repository(Input).add(Input(id=2))
+    both = uow.repository(Either)
+    assert [row.id for row in both.list()] == [1, 2]
+    with refused("for_update", "cannot be locked"):
+        both.get(1, for_update=True)
+    with refused("model", "no table to write to"):
+        both.add(Either(id=3))
+
+
+@pytest.mark.slow
+def test_put_many_rejects_citext_keys_that_differ_only_in_case(uow, base):
+    # The bundled server lacks the extension, but the client makes this check.
+    uow.session.execute(sa.text("CREATE DOMAIN citext AS text"))
+    model = create_model(uow, base, pg.CITEXT)
+    with refused("entities"):
+        uow.repository(model).put_many([model(id="Ada"), model(id="aDA")])
+
+
+@pytest.mark.slow
+def test_type_decorator_that_fails_on_none_names_attribute(uow, base):
+    model = create_model(uow, base, code=Lowercase)
+    with refused("Item.code", "is missing or None"):
+        uow.repository(model).add(model(code=None))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "value", "check", "sqlstate"),
+    [
+        pytest.param(pg.INT4RANGE, pg.Range(5, 1), "true", "22000", id="two candidates"),
+        pytest.param(pg.INET, "10.0.0.1", "1 / (id - 1) = 0", "22012", id="no candidate"),
+        pytest.param(pg.INET, "10.0.0.1", "first <> second", "23514", id="constraint"),
+    ],
+)
+def test_server_error_names_no_attribute_if_cause_is_ambiguous(uow, base, *, kind, value, check, sqlstate):
+    model = create_model(uow, base, first=kind, second=kind)
+    uow.session.execute(sa.text(f"ALTER TABLE items ADD CHECK ({check})"))
+    with pytest.raises(InvalidInputError) as error:
+        uow.repository(model).add(model(id=1, first=value, second=value))
+    assert (error.value.field, error.value.sqlstate) == (None, sqlstate)
+
+
+@pytest.mark.slow
+def test_criteria_with_uncacheable_type_use_current_values(uow):
+    class Uncached(Lowercase):
+        cache_ok = False
+
+    seats = uow.repository(Seat)
+    seats.add_many([Seat(rank=1, owner="a"), Seat(rank=2, owner="b")])
+    assert [seats.first(Seat.owner == sa.literal(owner, Uncached)).rank for owner in "AB"] == [1, 2]
+
+
+@pytest.mark.slow
+def test_put_many_mixes_objects_with_and_without_generated_key(uow):
+    seats = uow.repository(Seat)
+    seats.add(Seat(id=-1, rank=0))
+    written = seats.put_many([Seat(id=-1, rank=1), Seat(rank=2), Seat(id=-2, rank=3)])
+    assert [seats.get(seat.id).rank for seat in written] == [1, 2, 3]
+    assert seats.count() == 3
+
+
+@pytest.mark.slow
+def test_load_supports_set_relationship_to_aliased_class(uow, base):
+    model = create_model(uow, base, parent_id=sa.Integer)
+    child = aliased(model)
+    model.children = relationship(
+        child, primaryjoin=model.id == remote(foreign(child.parent_id)), viewonly=True, collection_class=set
+    )
+    items = uow.repository(model)
+    items.add_many([model(id=1), model(id=2, parent_id=1), model(id=3, parent_id=2)])
+    assert {item.id for item in items.get(1, load=[model.children]).children} == {2}
+
+
+@pytest.mark.slow
+def test_update_detects_in_place_change_of_value_that_cannot_be_pickled(uow, base):
+    class LocalDict(dict):
+        pass
+
+    class Document(sa.TypeDecorator):
+        impl = pg.JSONB
+        cache_ok = True
+
+        def process_result_value(self, value, _):
+            return LocalDict(value)
+
+    model = create_model(uow, base, body=Document)
+    items = uow.repository(model)
+    items.add(model(id=1, body={"a": 1}))
+    item = items.get(1)
+    item.body["a"] = 2
+    items.update(item)
+    assert items.get(1).body == {"a": 2}
+
+
+@pytest.mark.slow
+def test_mirror_calls_load_listeners(storage, url, base):
+    class LoadedInput(base):
+        __tablename__ = "loaded_inputs"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+        @reconstructor
+        def compute_double(self):
+            self.double = 2 * self.id
+
+    migrate(url, lambda op: base.metadata.create_all(op.get_bind()), lambda op: schema.watch_table(op, "loaded_inputs"))
+    storage.run(lambda uow: uow.repository(LoadedInput).put(LoadedInput(id=4)))
+    with storage.mirror(LoadedInput) as mirror:
+        assert mirror["4"].double == 8

@@ -256,3 +256,23 @@ def test_session_writes_deep_json_back_only_after_a_change(uow: UnitOfWork, cycl
         entry = uow.session.get_one(ConfigEntry, "deep")
     with pytest.raises(InvalidInputError, match="value"), uow.savepoint():
         entry.value.append(entry.value if cyclic else 1)
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [
+        pytest.param([0] * 200, "more than 1000 bytes", id="numbers"),
+        pytest.param(b"x" * 1001, "more than 1000 bytes", id="bytes"),
+        pytest.param("é" * 1001, "more than 1000 bytes", id="text"),
+        pytest.param("\x01" * 900, "limit of 4000 bytes", id="escapes"),
+    ],
+)
+def test_oversized_value_is_rejected(
+    uow: UnitOfWork, monkeypatch: pytest.MonkeyPatch, value: Any, problem: str
+) -> None:
+    # Reaching the real limits would take gigabytes of memory.
+    for name, limit in {"_SMALL_BYTES": 100, "MAX_VALUE_BYTES": 1000, "MAX_STATEMENT_BYTES": 4000}.items():
+        monkeypatch.setattr(f"mesh_storage.postgres.types.value_size.{name}", limit)
+    with pytest.raises(InvalidInputError, match=problem):
+        uow.runtime_config.put_many({"huge": {"a": value}})
+    assert uow.runtime_config.find("huge") is None
