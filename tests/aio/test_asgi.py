@@ -70,3 +70,39 @@ def test_cancellation_and_errors_of_receive_reach_the_caller(run):
             await asyncio.wait_for(asgi.long_poll(storage, events.get, "b", wait=3600), 0.05)
 
     run(handle)
+
+
+def finish_eagerly(loop, coroutine):
+    """Stand in for `asyncio.eager_task_factory` on Python 3.11, for a coroutine that never waits."""
+    with pytest.raises(StopIteration):
+        coroutine.send(None)
+    future = loop.create_future()
+    future.set_result(None)
+    return future
+
+
+@pytest.mark.slow
+def test_disconnect_seen_by_eager_task_ends_the_poll(run):
+    async def handle(storage, events):
+        events.put_nowait(DISCONNECT)
+        loop = asyncio.get_running_loop()
+        loop.set_task_factory(getattr(asyncio, "eager_task_factory", finish_eagerly))
+        try:
+            assert await asgi.long_poll(storage, events.get, "b", wait=3600) == []
+        finally:
+            loop.set_task_factory(None)
+
+    run(handle)
+
+
+@pytest.mark.slow
+def test_timeout_error_of_claim_is_not_taken_for_a_disconnect(run):
+    def list_receivers():
+        yield "b"
+        raise TimeoutError("injected")
+
+    async def handle(storage, events):
+        with pytest.raises(TimeoutError, match="injected"):
+            await asgi.long_poll(storage, events.get, list_receivers())
+
+    run(handle)

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import Delivery, InvalidInputError
+from mesh_storage import Delivery, InvalidInputError, MeshStorageError
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from tests.aio.conftest import Run
+from tests.support import helpers
 from tests.support.helpers import message
 
 
@@ -185,3 +186,25 @@ def test_async_consume_rejects_invalid_handler_before_claiming_deliveries(
             await storage.run(function)
 
     assert run(with_messages(mesh_storage_url, 1, work)) == ([], 1, "")
+
+
+@pytest.mark.slow
+def test_handler_cannot_use_its_unit_of_work_while_another_task_connects_it(run_at_rest):
+    results = []
+
+    async def work(storage):
+        stop = asyncio.Event()
+
+        async def handle(uow, _):
+            async with storage.begin():  # Hold the only connection, so that the first call waits for it.
+                calls = [asyncio.create_task(uow.state.count()) for _ in range(2)]
+                await asyncio.wait(calls[1:])
+            results.extend(await asyncio.gather(*calls, return_exceptions=True))
+            stop.set()
+
+        await storage.messages.send(helpers.message(1))
+        await storage.consume("b", handle, concurrency=2, stop=stop)
+
+    run_at_rest(work)
+    assert isinstance(results[1], MeshStorageError)
+    assert "task" in str(results[1])

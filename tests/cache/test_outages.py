@@ -18,6 +18,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from tests.cache.conftest import NEVER, POLL, put
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw
+from tests.support.processes import eventually
 from tests.support.redis_server import PASSWORD, RedisServer, redis_cluster
 from tests.support.tcp_proxy import Relay, relayed
 
@@ -319,3 +320,15 @@ def test_storing_messages_does_not_invalidate_cache(
         assert uow.messages.store_many(others) == 2
     relay.stop()
     assert cached.runtime_config.value("a") == 1
+
+
+def test_background_poll_logs_database_error_and_cache_recovers(storage, redis_url, raw, caplog):
+    cached = storage.cached(redis_url, poll=POLL)
+    check_all_is_well(storage, cached)
+    caplog.clear()
+    raw.execute("ALTER TABLE mesh_state RENAME TO hidden")
+    try:
+        assert eventually(lambda: warnings(caplog))
+    finally:
+        raw.execute("ALTER TABLE hidden RENAME TO mesh_state")
+    check_all_is_well(storage, cached, 4)

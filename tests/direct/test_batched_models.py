@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import ARRAY, Integer, Text, TypeDecorator, Uuid, create_engine, event
+from sqlalchemy import ARRAY, Integer, Numeric, Text, TypeDecorator, Uuid, create_engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from mesh_storage import MeshStorageError, NotFoundError
@@ -49,6 +49,12 @@ class Token(Base):
     __tablename__ = "tokens"
 
     id: Mapped[str] = mapped_column(Uuid(as_uuid=False), primary_key=True)
+
+
+class Channel(Base):
+    __tablename__ = "channels"
+
+    frequency = mapped_column(Numeric, primary_key=True, autoincrement=False)
 
 
 class Account(Base):
@@ -115,3 +121,11 @@ def test_failed_conversion_of_returned_value_reports_possible_commit(url: str, r
             READER.reset(token)
     assert raised.value.committed == "unknown"
     assert raw.execute("SELECT count(*) FROM readings").fetchone() == (2,)
+
+
+@pytest.mark.slow
+def test_reads_by_decimal_key_accept_integers(url: str, raw) -> None:
+    raw.execute("INSERT INTO channels VALUES (1.00), (2.40)")
+    with opened(url) as storage:
+        assert storage.repository(Channel).get(1).frequency == 1
+        assert storage.repository(Channel).find(2) is None

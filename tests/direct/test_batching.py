@@ -17,6 +17,7 @@ from mesh_storage import (
     ConflictError,
     InvalidInputError,
     MeshStorage,
+    MeshStorageError,
     NotFoundError,
     StorageTimeoutError,
     UnavailableError,
@@ -364,3 +365,13 @@ def test_only_written_calls_report_a_commit_that_the_standby_has_not_confirmed(t
         (AlreadyExistsError, "no"),
         (InvalidInputError, "no"),
     ]
+
+
+@pytest.mark.slow
+def test_rejected_write_does_not_fail_other_writes_of_its_key(storage: MeshStorage, raw) -> None:
+    body = "IF NEW.value = 'bad' THEN RAISE check_violation; END IF; RETURN NEW;"
+    with trigger(raw, body, "TRIGGER injected BEFORE INSERT ON mesh_state FOR EACH ROW"):
+        *entries, error = outcomes(storage, [partial(storage.state.put, "k", value) for value in (b"1", b"2", b"bad")])
+    assert [entry.value for entry in entries] == [b"1", b"2"]
+    assert isinstance(error, MeshStorageError)
+    assert storage.state.get("k").value == b"2"

@@ -10,10 +10,11 @@ from functools import partial
 import pytest
 
 from mesh_storage import ClosedError, InvalidInputError, MeshStorage, MeshStorageError, UnavailableError
+from mesh_storage.messaging.due_hint import compute_checksum
 from tests.support import both_apis, reusable_database
 from tests.support.batches import started, waiting_calls
 from tests.support.both_apis import without_pooler
-from tests.support.helpers import executed, message, refused
+from tests.support.helpers import executed, listening, message, refused
 from tests.support.processes import eventually
 
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -125,3 +126,17 @@ def test_long_poll_rejects_invalid_arguments_before_it_waits(storage: MeshStorag
         storage.with_options(replica=True).messages.claim("b", wait=600)
     with storage.begin() as uow, pytest.raises(InvalidInputError, match=r"storage\.messages\.claim"):
         uow.messages.claim("b", wait=1)
+
+
+@pytest.mark.slow
+@pytest.mark.one_server
+def test_long_poll_outlives_another_whose_receiver_has_the_same_checksum(storage: MeshStorage) -> None:
+    names = ("gw-36", "gw-1400")
+    assert compute_checksum(names[0]) == compute_checksum(names[1])
+    with (
+        listening("begin", lambda _: None),  # It could select a tenant, so the shared query returns only checksums.
+        started(storage, [partial(storage.messages.claim, name, wait=600) for name in names]) as futures,
+    ):
+        for name, future in zip(names, futures, strict=True):
+            storage.messages.send(message(name, name))
+            assert [delivery.message.to_node for delivery in future.result(30)] == [name]

@@ -217,3 +217,24 @@ def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url,
         assert gc.get_threshold()[2] == own
     finally:
         gc.set_threshold(*usual)
+
+
+@pytest.mark.slow
+def test_backlog_of_one_key_rejects_new_calls(mesh_storage_url, monkeypatch):
+    monkeypatch.setattr("mesh_storage.sync.direct.batcher.is_overload", lambda calls, _: calls > 2)
+    with opened(mesh_storage_url) as storage:
+        *_, error = outcomes(storage, [partial(storage.state.put, "k", value) for value in (b"1", b"2", b"3")])
+        assert (type(error), error.retryable, error.committed) == (UnavailableError, True, "no")
+        assert storage.state.get("k").value == b"2"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("lock_timeout", "timeout"), [(0.05, None), (20, 0.3)])
+def test_write_that_may_not_wait_in_the_server_still_times_out(mesh_storage_url, lock_timeout, timeout):
+    with opened(mesh_storage_url, lock_timeout=lock_timeout) as storage:
+        while storage._executor.shared.batcher._lock_waiters.acquire(0):
+            pass
+        with storage.begin() as uow:
+            uow.state.put("k", b"holder")
+            with pytest.raises(StorageTimeoutError):
+                storage.with_options(timeout=timeout).state.put("k", b"late")

@@ -15,8 +15,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from mesh_storage import ClosedError, ConflictError, MeshStorage
+from mesh_storage import ClosedError, ConflictError, MeshStorage, StorageTimeoutError
 from mesh_storage.kv import lease_timer
+from mesh_storage.kv.lease_timer import LeaseTerm
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import HOUR, Raw, executed, logged
@@ -326,3 +327,11 @@ def test_only_one_of_eight_concurrent_callers_acquires_lease(storage: MeshStorag
 def test_renewal_is_due_after_a_third_of_the_ttl(storage: MeshStorage, left: int, pause: int) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
         assert lease._pause(SimpleNamespace(left=left)) == pause
+
+
+@pytest.mark.slow
+def test_lease_that_expires_before_the_response_is_released(storage, monkeypatch):
+    monkeypatch.setattr(LeaseTerm, "left", 0.0)
+    with pytest.raises(StorageTimeoutError, match="expired before"), storage.lease("late", b"a", ttl=3600, wait=0):
+        pass
+    assert stored(storage, "late") is None

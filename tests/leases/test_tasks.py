@@ -15,7 +15,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.cli import main
 from mesh_storage.kv.task_schedule import LEASE_PREFIX, SCHEDULE_PREFIX, UPTIME_PREFIX, TaskSchedule
 from tests.support.both_apis import unwrapped, without_pooler
-from tests.support.helpers import executed, logged, refused
+from tests.support.helpers import executed, logged, refused, trigger
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
@@ -276,3 +276,34 @@ def test_damaged_schedules_are_listed_beside_the_others(mesh_storage, capsys):
     assert tasks[0].keys() == tasks[-1].keys()
     assert main(["tasks", "list", "--url", mesh_storage.url]) == 0
     assert "mesh-storage tasks delete" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("open_storage", ["sync"], indirect=True)
+def test_successor_warns_if_it_may_not_end_a_stalled_run(storage, mesh_storage, caplog):
+    stalled, resumed = threading.Event(), threading.Event()
+
+    def stall(uow):
+        count_run(uow)
+        stalled.set()
+        resumed.wait()
+
+    with running(mesh_storage, HOUR, stall):  # Unlike `storage`, it connects as a superuser.
+        try:
+            assert eventually(stalled.is_set)
+            storage.state.delete(LEASE_PREFIX + "t")
+            with running(storage, HOUR, count_run):
+                assert has_run(storage)
+        finally:
+            resumed.set()
+    assert "run the task with the same role" in caplog.text
+    assert storage.state.count("runs/") == 1
+
+
+@pytest.mark.slow
+@without_pooler
+def test_task_runs_after_failure_to_create_its_schedule(storage, raw):
+    body = "IF nextval('calls') = 1 THEN RAISE disk_full; END IF; RETURN NEW;"
+    definition = f"TRIGGER injected BEFORE INSERT ON mesh_state FOR EACH ROW WHEN (NEW.key = '{SCHEDULE_PREFIX}t')"
+    with trigger(raw, body, definition), running(storage, HOUR, count_run):
+        assert has_run(storage)

@@ -14,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 from mesh_storage import Message, StorageTimeoutError, UnavailableError, schema
 from mesh_storage.postgres.connect.url import as_url
 from tests.postgres.conftest import backend
+from tests.support.both_apis import unwrapped
 from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.extended, pytest.mark.one_server]
@@ -133,3 +134,15 @@ def test_open_reports_the_limit_after_connect_timeout(opens, url, admin):
         occupy(stack, admin, url, LIMIT)
         with pytest.raises(UnavailableError, match="too many connections for role"), opens(url, connect_timeout=2):
             pass
+
+
+@pytest.mark.slow
+def test_pool_regains_all_remaining_slots_when_it_forgets_a_refusal(opens, url, admin, monkeypatch):
+    for api in ("aio", "sync"):
+        monkeypatch.setattr(f"mesh_storage.{api}.postgres.connection_limit._INTERVALS", 1)
+    with opens(url, pool_size=2 * LIMIT, pool_timeout=60) as storage, ExitStack() as stack:
+        first = hold_all(stack, storage)
+        assert eventually(lambda: is_refused(storage))
+        admin.execute(f"ALTER ROLE {conninfo_to_dict(url)['user']} CONNECTION LIMIT -1")
+        assert eventually(lambda: unwrapped(storage)._pool._limit.refusal is None)
+        assert len(first | hold_all(stack, storage)) == 2 * LIMIT

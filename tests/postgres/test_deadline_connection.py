@@ -138,3 +138,11 @@ def test_connection_subclasses_override_only_intended_psycopg_attributes(mesh_st
     for kind in (DeadlineConnection, ServerConnection):
         ours |= set(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(kind)))
     assert ours & theirs == {"_deallocate", "_start_query", "close", "commit", "cursor_factory", "rollback", "wait"}
+
+
+@pytest.mark.slow
+def test_driver_statement_does_not_run_after_failed_begin(connection: DeadlineConnection) -> None:
+    connection.autocommit = False
+    connection.begin = b"SELECT 1 / 0"
+    with pytest.raises(psycopg.errors.DivisionByZero):
+        connection.execute("SELECT 1")

@@ -25,12 +25,14 @@ from mesh_storage import (
     UnitOfWork,
 )
 from tests.postgres.conftest import Admin, backend
+from tests.support import batches
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
 from tests.support.postgres_servers import reconfigure
 from tests.support.processes import eventually
 from tests.support.timing import warm_up
 
+always_batched = batches.always_batched
 pytestmark = pytest.mark.slow
 
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
@@ -266,3 +268,20 @@ def test_commit_skips_standby_when_role_sets_synchronous_commit_local(url: str, 
         storage.begin(timeout=30) as uow,
     ):
         put(uow)
+
+
+def test_direct_write_terminated_while_waiting_for_standby_reports_local_commit(storage, admin):
+    with committed_locally(admin, "pg_terminate_backend", UnavailableError):
+        storage.state.put("direct", b"v")
+    assert eventually(lambda: storage.state.find("direct"))
+
+
+@pytest.mark.usefixtures("always_batched")
+def test_batch_terminated_while_waiting_for_standby_reports_unknown_outcome(storage, admin):
+    with batches.batched(storage, [lambda key=key: storage.state.put(f"batch/{key}", b"") for key in "ab"]) as futures:
+        assert eventually(lambda: admin.execute(f"SELECT pg_terminate_backend(pid) {WAITING}").fetchall())
+    for future in futures:
+        with pytest.raises(UnavailableError, match="waited for the standby") as raised:
+            future.result()
+        assert (raised.value.committed, raised.value.retryable) == ("unknown", False)
+    assert eventually(lambda: storage.state.count("batch/") == 2)

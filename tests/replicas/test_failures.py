@@ -14,10 +14,18 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
+from mesh_storage import (
+    ConfigurationError,
+    MeshStorage,
+    MeshStorageError,
+    StorageTimeoutError,
+    UnavailableError,
+    UnitOfWork,
+)
 from mesh_storage.aio import AsyncMeshStorage
 from tests.replicas.conftest import (
     Open,
+    deployed,
     disturbed,
     pause,
     port_of,
@@ -29,6 +37,7 @@ from tests.replicas.conftest import (
     resume,
     settings_of,
 )
+from tests.support.helpers import listening
 from tests.support.postgres_servers import PostgresServer, Replication, execute, reconfigure
 from tests.support.processes import eventually, holds_in_a_child
 from tests.support.timing import assert_best_time
@@ -300,3 +309,31 @@ def test_primary_fallback_that_outlives_its_unit_of_work_leaks_no_connection(ser
             ]
 
     asyncio.run(main())
+
+
+def test_health_reports_replica_of_another_server(servers, programs, monkeypatch):
+    monkeypatch.setattr("mesh_storage.health.TIMEOUT_S", 60)
+    with (
+        deployed(programs, standbys=0) as other,
+        MeshStorage.open(settings=settings_of(servers, url=other.url())) as storage,
+    ):
+        replicas = storage.health().replicas
+    assert "different database" in str(replicas[0].error)
+    assert [(type(replica.error), replica.lag_bytes) for replica in replicas] == [(ConfigurationError, None)] * 2
+
+
+def test_lock_timeout_moves_read_to_primary_but_cancellation_does_not(servers, replicated):
+    conditions = []
+
+    def fail_once(_connection, _cursor, statement, parameters, *_):
+        if conditions and "mesh_state" in statement:
+            return f"DO $$ BEGIN RAISE {conditions.pop()}; END $$", {}
+        return statement, parameters
+
+    position = put(replicated, b"v")
+    with listening("before_cursor_execute", fail_once, retval=True):
+        conditions.append("query_canceled")
+        with pytest.raises(StorageTimeoutError):
+            read(replicated, after=position)
+        conditions.append("lock_not_available")
+        assert read_from([servers.primary], replicated, after=position) == b"v"

@@ -1,6 +1,7 @@
 """Tests of `open(lazy=True)`."""
 
 import asyncio
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,6 +12,7 @@ from mesh_storage import (
     MeshStorage,
     MeshStorageError,
     SchemaMismatchError,
+    StorageTimeoutError,
     Telemetry,
     UnavailableError,
     schema,
@@ -92,3 +94,12 @@ def test_lazy_must_be_a_boolean():
 def test_eager_open_needs_an_asyncio_loop():
     with pytest.raises(MeshStorageError, match="running asyncio event loop"):
         next(AsyncMeshStorage.open("memory:").__await__())
+
+
+@pytest.mark.slow
+def test_timeout_covers_the_first_use(open_lazily):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        storage = open_lazily(f"postgresql://user@127.0.0.1:{silent.getsockname()[1]}/db")
+        with pytest.raises(StorageTimeoutError, match="was opening"), storage.begin(timeout=0.01):
+            pass
+    storage.close()
