@@ -174,3 +174,29 @@ def test_long_polls_share_their_query_under_a_listener(storage, receivers):
     with listening("checkout", lambda *_: checkouts.append(1)):
         assert storage.messages.claim(receivers[1], wait=60)
     assert len(checkouts) < 7  # The call's own polls would add ten.
+
+
+@pytest.fixture(params=["with functions", "without functions"])
+def either_polling(request, cluster):
+    """Run the test with and without the privilege to poll on the workers."""
+    if request.param == "without functions":
+        sql(cluster.url(), "REVOKE EXECUTE ON FUNCTION mesh_worker_poll FROM PUBLIC")
+    yield
+    sql(cluster.url(), "GRANT EXECUTE ON FUNCTION mesh_worker_poll TO PUBLIC")
+
+
+@pytest.mark.usefixtures("either_polling")
+def test_idle_consumer_finds_new_deliveries_on_each_worker(storage, receivers, monkeypatch):
+    for api in ("aio", "sync"):  # A periodic claim would find the deliveries even if the polls missed them.
+        monkeypatch.setattr(f"mesh_storage.{api}.consumer._MAX_IDLE_S", 3600)
+    handled = queue.Queue()
+    with consuming(storage.consume, receivers, lambda _, delivery: handled.put(delivery.receiver)):
+        for receiver in receivers:
+            storage.messages.send(message(receiver), delay=0.5)
+            assert handled.get(timeout=PROMPT_S) == receiver
+
+
+@pytest.mark.usefixtures("either_polling")
+def test_long_poll_wakes_when_a_delayed_delivery_is_due(storage, receivers):
+    storage.messages.send(message(receivers[0]), delay=0.5)
+    assert storage.messages.claim(receivers[0], wait=300)  # The wait exceeds the test's timeout.
