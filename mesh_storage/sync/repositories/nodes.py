@@ -18,13 +18,15 @@ from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
+from mesh_storage.nodes.first_load import DEFER_AUTOVACUUM, MANY_NODES
 from mesh_storage.nodes.selectors import Selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
 from mesh_storage.orm.model_info import ForUpdate, ModelInfo, model_of
+from mesh_storage.orm.write_sql import Sent
 from mesh_storage.orm.write_values import preparer_of
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import IDENTITIES, Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.sync.postgres.private_session import read_in_session
 from mesh_storage.sync.repositories.model import Load, ModelRepository, RuntimeReader
@@ -124,6 +126,11 @@ class NodeRepository(ModelRepository[NodeT]):
             return node
         node.mesh_labels = merged
         return self.update(node)
+
+    def _insert(self, rows: builtins.list[Sent], *, skip_existing: bool = False, by: Names = ()) -> builtins.list[Row]:
+        if len(rows) >= MANY_NODES and self._transaction.needs_begin:
+            self._transaction.execute(DEFER_AUTOVACUUM, {IDENTITIES: []})
+        return super()._insert(rows, skip_existing=skip_existing, by=by)
 
     def _put_key(self, attribute_dicts: Sequence[Mapping[str, Any]], by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
