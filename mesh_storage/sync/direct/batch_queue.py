@@ -27,6 +27,7 @@ from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.util.clock import now
 
 MAX_BATCH_SIZE = 128
+_NEARLY_ALL = 0.9
 _TICK_S = 0.05
 _STALL_S = 0.5
 """After this time, a running batch no longer keeps later calls from using another connection."""
@@ -115,9 +116,13 @@ class BatchQueue:
                     pass
 
     def _choose_size(self) -> int:
-        """Leave half of a burst to the second sender. With one batch, the client would idle during each commit."""
+        """Leave half of a burst to the second sender if the process would otherwise idle during the commit.
+
+        A process that has other calls to serve gains more from one large batch.
+        """
         size = len(self._waiting)
-        if size > MAX_BATCH_SIZE and self._usual_senders > 1 and not any(self.senders.values()):
+        may_divide = size > MAX_BATCH_SIZE and self._usual_senders > 1 and not self._operation.drains_queue
+        if may_divide and size >= _NEARLY_ALL * len(self._in_flight.callers):
             size = max(MAX_BATCH_SIZE, size // 2)
         return min(size, self._max_size)
 
