@@ -55,7 +55,7 @@ test: install ## Run the quick tests, or selected tests: make test T=tests/backu
 	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow and not extended')
 
 test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
-	@echo "This takes about 25 minutes on two cores."
+	@echo "This takes about 30 minutes on two cores."
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended'
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version

@@ -14,6 +14,7 @@ def build_nodes(prefix):
     return [Node(name=f"{prefix}-{number}", ip_address="10.0.0.1") for number in range(MANY_NODES)]
 
 
+@pytest.mark.one_server
 @pytest.mark.parametrize("method", ["add_many", "put_many"])
 def test_foreign_key_check_uses_the_primary_key_despite_autovacuum(storage, raw, method):
     with storage.begin() as uow:
