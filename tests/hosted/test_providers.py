@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import runpy
 import shutil
@@ -125,7 +126,9 @@ def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, caps
         assert service["nodes"](search="3") == {"nodes": [{"name": "gw-3", "lost": True}], "next": None}
 
 
-def test_backup_of_reader_restores_into_new_and_existing_database(provider, tmp_path):
+def test_backup_of_reader_restores_into_new_and_existing_database(provider, tls_programs, tmp_path, monkeypatch):
+    # A server that `make test-pairs` has installed may be newer than the system's pg_dump.
+    monkeypatch.setenv("PATH", str(tls_programs), prepend=os.pathsep)
     path = str(tmp_path / "backup")
     provider.create_database("restored")
     restored = command_url(provider, provider.admin, "restored")
