@@ -263,7 +263,7 @@ def test_lease_of_a_dead_process_is_shortened_after_the_clock_was_set_back(stora
         assert eventually(lambda: storage.state.get(LEASE_PREFIX + "t").expires_at.timestamp() < time.time() + 11)
 
 
-def test_damaged_schedules_are_listed_beside_the_others(mesh_storage, capsys):
+def test_damaged_schedules_are_listed_with_the_others(mesh_storage, capsys):
     healthy = TaskSchedule(1, due=1.0, next_run=1.0)
     damaged = [b"{}", b"\xff", b"[" * 10**5, replace(healthy, last_success="").encode()]
     damaged += [replace(healthy, next_run=value).encode() for value in ("soon", None, 1e300, float("nan"))]

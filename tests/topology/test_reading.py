@@ -202,6 +202,6 @@ def test_error_counts_the_kinds_of_problems_that_it_omits(tmp_path: Path, monkey
         read(tmp_path, "source,target,bidirectional,cost,latency_ms\na,b,maybe,1,1\na,c,true,x,1\na,d,true,1,x\n")
 
 
-def test_labels_column_is_read_beside_unknown_columns(tmp_path: Path) -> None:
+def test_labels_column_is_read_despite_unknown_columns(tmp_path: Path) -> None:
     (node,) = read(tmp_path, 'name,ip_address,labels,rack\na,10.0.0.1,"{""site"": ""ams""}",7\n').nodes
     assert node.values["labels"] == {"site": "ams"}
