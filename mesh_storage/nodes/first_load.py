@@ -8,15 +8,18 @@ from mesh_storage.postgres.statement import Statement
 
 MANY_NODES = 1000
 
-# The lock blocks neither reads nor writes. It only protects a plan, so it is not worth a wait or an error.
-# Citus would also take it on every worker, where a refusal aborts the transaction.
-DEFER_AUTOVACUUM = Statement(
+# Citus would also take the lock on every worker, where a refusal aborts the transaction.
+SHOULD_DEFER_AUTOVACUUM = Statement(
     f"""
+    SELECT true FROM pg_class WHERE oid = CAST('nodes' AS regclass) AND reltuples < {MANY_NODES}
+    AND has_language_privilege('plpgsql', 'USAGE') AND NOT EXISTS (SELECT FROM pg_extension WHERE extname = 'citus')
+    """
+)
+# The lock blocks neither reads nor writes. It only protects a plan, so it is not worth a wait or an error.
+DEFER_AUTOVACUUM = Statement(
+    """
     DO $$ BEGIN
-        IF (SELECT reltuples < {MANY_NODES} FROM pg_class WHERE oid = CAST('nodes' AS regclass))
-        AND NOT EXISTS (SELECT FROM pg_extension WHERE extname = 'citus') THEN
-            LOCK TABLE nodes IN SHARE UPDATE EXCLUSIVE MODE NOWAIT;
-        END IF;
+        LOCK TABLE nodes IN SHARE UPDATE EXCLUSIVE MODE NOWAIT;
     EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN NULL;
     END $$
     """

@@ -29,3 +29,15 @@ def test_first_loads_do_not_block_each_other(storage):
         first.nodes.add_many(build_nodes("a"))
         second.nodes.add_many(build_nodes("b"))
     assert storage.nodes.count() == 2 * MANY_NODES
+
+
+@pytest.mark.one_server
+def test_first_load_needs_no_privilege_on_plpgsql(storage, raw):
+    raw.execute("REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+    try:
+        with storage.begin() as uow:
+            assert not uow.session.scalar(text("SELECT has_language_privilege('plpgsql', 'USAGE')"))
+            uow.nodes.add_many(build_nodes("a"))
+    finally:
+        raw.execute("GRANT USAGE ON LANGUAGE plpgsql TO PUBLIC")  # Later tests may reuse the database.
+    assert storage.nodes.count() == MANY_NODES

@@ -28,6 +28,7 @@ from mesh_storage.util.clock import now
 
 MAX_BATCH_SIZE = 128
 _NEARLY_ALL = 0.9
+"""If a batch has this share of a process's callers, the others are too few to keep it busy during the commit."""
 _TICK_S = 0.05
 _STALL_S = 0.5
 """After this time, a running batch no longer keeps later calls from using another connection."""

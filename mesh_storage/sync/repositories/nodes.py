@@ -18,7 +18,7 @@ from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
-from mesh_storage.nodes.first_load import DEFER_AUTOVACUUM, MANY_NODES
+from mesh_storage.nodes.first_load import DEFER_AUTOVACUUM, MANY_NODES, SHOULD_DEFER_AUTOVACUUM
 from mesh_storage.nodes.selectors import Selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
@@ -128,7 +128,8 @@ class NodeRepository(ModelRepository[NodeT]):
         return self.update(node)
 
     def _insert(self, rows: builtins.list[Sent], *, skip_existing: bool = False, by: Names = ()) -> builtins.list[Row]:
-        if len(rows) >= MANY_NODES and self._transaction.needs_begin:
+        is_bulk_load = len(rows) >= MANY_NODES and self._transaction.needs_begin
+        if is_bulk_load and self._transaction.fetch_all(SHOULD_DEFER_AUTOVACUUM, {IDENTITIES: []}):
             self._transaction.execute(DEFER_AUTOVACUUM, {IDENTITIES: []})
         return super()._insert(rows, skip_existing=skip_existing, by=by)
 
