@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -13,6 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import Message, StorageTimeoutError, UnavailableError, schema
 from mesh_storage.postgres.connect.url import as_url
+from mesh_storage.postgres.events.pool_entry import PoolEntry
 from tests.postgres.conftest import backend
 from tests.support.both_apis import unwrapped
 from tests.support.processes import eventually
@@ -73,6 +75,20 @@ def test_call_names_the_limit_after_its_timeout(opens, url):
         with pytest.raises(StorageTimeoutError, match="allows no more connections"), storage.begin(timeout=0.5):
             pass
     assert (refused.value.retryable, refused.value.committed, refused.value.sqlstate) == (True, "no", "53300")
+
+
+def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(opens, url, monkeypatch):
+    def connect_after_timeout(engine):
+        time.sleep(1)
+        return PoolEntry(engine)
+
+    with opens(url) as storage, ExitStack() as stack:
+        hold_all(stack, storage)
+        assert eventually(lambda: is_refused(storage))
+        for api in ("aio", "sync"):
+            monkeypatch.setattr(f"mesh_storage.{api}.postgres.pool.PoolEntry", connect_after_timeout)
+        with pytest.raises(StorageTimeoutError, match="allows no more connections"), storage.begin(timeout=1):
+            pass
 
 
 def test_empty_pool_connects_once_another_client_leaves(opens, url, admin):

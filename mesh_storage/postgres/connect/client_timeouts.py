@@ -71,9 +71,15 @@ def exhausted(
     )
 
 
-def unreachable(error: Exception, deadline: float | None) -> tuple[MeshStorageError, Exception | None]:
-    """Return the exception to raise for a failed connection attempt, and the exception to chain as its cause."""
+def unreachable(
+    error: Exception, deadline: float | None, refusal: MeshStorageError | None
+) -> tuple[MeshStorageError, Exception | None]:
+    """Return the exception to raise for a failed connection attempt, and the exception to chain as its cause.
+
+    A timeout quotes the server's recent `refusal`, because a call at the connection limit may expire during a retry.
+    """
     refused, cause = connection_refused(error)
     if deadline is not None and clock.now() >= deadline:
-        return StorageTimeoutError("the deadline passed before the server responded", retryable=True), cause
+        earlier = "" if refusal is None else f"; it refused an earlier attempt: {refusal}"
+        return StorageTimeoutError(f"the deadline passed before the server responded{earlier}", retryable=True), cause
     return refused, cause

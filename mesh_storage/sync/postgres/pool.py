@@ -362,7 +362,7 @@ class Pool:
                 connection.events.sqlalchemy = SilentConnection(self._engine, entry)
                 connection.events.needs_checkout = False
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
-            failure, cause = unreachable(error, deadline)
+            failure, cause = unreachable(error, deadline, self._limit.refusal)
         else:
             self._limit.grow()
             if self.observer is not None:
