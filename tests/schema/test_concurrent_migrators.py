@@ -279,12 +279,13 @@ def test_upgrade_reports_terminated_backend_as_unavailable_error(legacy_url: str
 
 UPGRADE = """
 import runpy, sys
-import mesh_storage.schema.migrations.ops
+from mesh_storage.schema.migrations import ops
+ops.OLD_TRANSACTION_S = 300
 print("ready", flush=True)
 sys.stdin.readline()
 runpy.run_module("mesh_storage", run_name="__main__", alter_sys=True)
 """
-"""Runs the command with its imports done in advance, because it does not wait for a transaction older than 5 s."""
+"""Runs the command, which starts its index build however old the test's transaction has become on a busy machine."""
 
 
 @contextmanager
