@@ -36,11 +36,31 @@ KEY = "the join key"
 NOTHING = {"due": 0, "leased": 0, "delayed": 0, "waiting": 0, "dead": 0, "oldest_due_s": None}
 IMPATIENT = """
 import runpy
-from service import background, play
-background._MOST_ATTEMPTS, play._REPORT_EVERY_S = 1, 0.3
+from service import background
+background._MOST_ATTEMPTS = 1
 runpy.run_module("service", run_name="__main__")
 """
-"""Runs the service so that it dead-letters a message after one attempt and simulates three times as fast."""
+"""Runs the service so that it dead-letters a message after one attempt."""
+ONE_OUTAGE = """
+import itertools, os
+from service import play
+
+def take_turns():
+    yield from range(20)
+    while not os.path.exists(os.environ["RECOVER"]):
+        yield 19
+    yield from range(20, 26)
+    yield from itertools.repeat(26)
+
+turns = take_turns()
+take_turn = play.take_turn
+play.take_turn = lambda acting, cities, _: take_turn(acting, cities, next(turns))
+play._REPORT_EVERY_S = 0.1
+"""
+"""Keeps the first city of the simulation cut off until the file `RECOVER` exists, and then keeps redriving.
+
+No second outage follows, because the page would show its links as down before the leader recomputes the routes.
+"""
 LOADED = "['#map', '#found', '#history'].every((part) => document.querySelector(`${part} [data-name]`))"
 
 
@@ -508,11 +528,13 @@ def test_example_dashboard_is_usable_on_phone_screen(service: Service) -> None:
         assert browser.sees(f"{chosen} === 'Denver' && document.activeElement.matches('#routes button')")
 
 
-def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd: pytest.CaptureFixture[str]) -> None:
-    service = start("--play", program=("-c", IMPATIENT))
-    assert service.sees(lambda mesh: mesh["backlog"]["dead"], 60), "a city is cut off for a while"
+def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd, tmp_path) -> None:
+    recover = tmp_path / "recover"
+    service = start("--play", program=("-c", ONE_OUTAGE + IMPATIENT), RECOVER=str(recover))
+    assert service.sees(lambda mesh: len(mesh["routes"]) == 90 and mesh["backlog"]["dead"], 60), "a city is cut off"
     said = f"{service.url}/\nThe failed deliveries that are logged here are part of the simulation"
     assert re.search(f'{re.escape(said)}.* on that page, under "Dead messages"', capfd.readouterr().out)
+    recover.touch()
     assert service.sees(lambda mesh: not mesh["backlog"]["dead"], 60), "and then what did not get there goes on"
     assert service.sees(lambda mesh: len(mesh["routes"]) == 110)
     seen = service.overview()
@@ -520,7 +542,7 @@ def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd
     assert set(re.findall(r'data-name="([^"]+)"', page)) == {node["name"] for node in seen["nodes"]}
     assert "Best routes from Denver" in page
     assert len(re.findall(r'class="link[^"]*"', page)) == 14
-    assert len(re.findall(r'class="link best"', page)) >= 9, "the best routes are a tree of all cities"
+    assert len(re.findall(r'class="link best"', page)) == 10, "the best routes are a tree of all cities"
     assert seen["leader"] in page
     assert re.search(r'<ul id="found"><li><span title="Atlanta">', page), "the first nodes by name"
     assert page.count("<small", page.index('id="history"')) >= 1, "what was sent last"
