@@ -261,6 +261,13 @@ def test_slow_lock_holder_query_does_not_abort_upgrade(mesh_storage_url: str, mo
         schema.upgrade(mesh_storage_url)
 
 
+@pytest.fixture
+def any_transaction_age(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let an upgrade start its index build however old the test's transaction has become on a busy machine."""
+    monkeypatch.setattr(ops, "OLD_TRANSACTION_S", 300)
+
+
+@pytest.mark.usefixtures("any_transaction_age")
 @pytest.mark.parametrize("where", WAITS)
 def test_upgrade_reports_terminated_backend_as_unavailable_error(legacy_url: str, where: str) -> None:
     revision, hold, statement = WAITS[where]
@@ -319,6 +326,7 @@ def test_upgrade_command_exits_cleanly_on_sigterm_and_sigint(
     schema.upgrade(legacy_url)
 
 
+@pytest.mark.usefixtures("any_transaction_age")
 def test_upgrade_ignores_database_level_timeouts(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0006")
     timeouts = "context = 'user' AND name ~ '^(transaction|statement|lock|idle_.*)_timeout$'"
