@@ -61,7 +61,7 @@ def _create_app(url: str, plan: Plan) -> FastAPI:
 
     devices = APIRouter(prefix="/devices/{node}")
 
-    @devices.post("/commands/claim", response_model=None)
+    @devices.post("/commands/claim")
     async def claim_commands(node: str, wait: float, request: Request) -> dict[str, str]:
         deliveries = await long_poll(app.state.storage, request.receive, node, wait=wait, lease=LEASE_S)
         return {delivery.receipt: delivery.message.content.hex() for delivery in deliveries}

@@ -1,5 +1,6 @@
 """The manual's HTTP service with tokens, through an outage and a shutdown."""
 
+import itertools
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
+from mesh_storage.messaging.receipts import encode
 from tests.docs.test_documents import BLOCKS, save_program
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
@@ -78,3 +80,14 @@ def test_signal_ends_a_waiting_poll_with_an_empty_response(service, raw, number)
         process.send_signal(number)
         process.wait(20)  # The poll would last for 30 s.
     assert (poll.result().status_code, poll.result().json()) == (200, {})
+
+
+def test_service_returns_a_receipt_that_looks_like_a_sqlalchemy_attribute(service, raw):
+    """Without a response model, FastAPI drops keys that start with `_sa`, as one in 262,144 receipts does."""
+    _, client = service
+    path, own = enroll(client, "gw-1")
+    device = path.removeprefix("/devices/")
+    command_id = client.post(f"{path}/commands", content="reboot", headers=OPERATOR).text
+    token = next(token for token in itertools.count(2**62) if encode(device, command_id, token).startswith("_sa"))
+    raw.execute("UPDATE mesh_deliveries SET token = %s", [token - 1])  # The next claim adds 1.
+    assert client.post(f"{path}/commands/claim", headers=own).json() == {encode(device, command_id, token): "reboot"}
