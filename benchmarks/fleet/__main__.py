@@ -27,7 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _update_page(given.page, report.load(given.json))
         return
     for service, workers in product(given.service, given.workers or [None]):
-        run = partial(_run, given, service, workers)
+        run = partial(_run_repeatedly, given, service, workers)
         for nodes in given.nodes:
             if run(nodes) and given.until_held:
                 break
@@ -47,6 +47,11 @@ def _update_page(path: Path, results: Sequence[report.Result]) -> None:
         path.write_text(update_page(page, results))
         if steady := [result for result in results if not result.plan.soak]:
             path.with_suffix(".svg").write_text(report.draw(steady))
+
+
+def _run_repeatedly(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
+    """Return whether every run holds. The first failure is the last run, so it is the result that `--json` keeps."""
+    return all(_run(given, service, workers, nodes) for _ in range(given.repeat))
 
 
 def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
@@ -81,6 +86,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add = parser.add_argument
     add("--nodes", type=int, nargs="+", default=[], metavar="N", help="run these sizes instead of searching")
     add("--until-held", action="store_true", help="skip the remaining --nodes once a size holds")
+    add("--repeat", type=int, default=1, metavar="N", help="a size holds only if N runs in a row do (%(default)s)")
     add("--features", nargs="+", choices=FEATURES, default=[], help="turn on these features together")
     add("--http", type=int, default=0, metavar="N", help="serve the nodes over HTTP from N uvicorn processes")
     add("--service", nargs="+", choices=SERVICES, default=["library"], help="the services to run (library)")
@@ -107,8 +113,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     given = parser.parse_args(arguments)
     if given.seconds is None:
         given.seconds = 1200 if given.soak else 120 if given.overload or given.roll else 60
-    if min(given.seconds, given.processes, *given.nodes) < 1:
-        parser.error("--nodes, --seconds and --processes must be at least 1")
+    if min(given.seconds, given.processes, given.repeat, *given.nodes) < 1:
+        parser.error("--nodes, --repeat, --seconds and --processes must be at least 1")
     if given.overload is not None and not 1 <= given.overload < math.inf:
         parser.error("--overload must be at least 1")
     if given.url is not None and not given.url.startswith(("postgresql://", "postgres://")):

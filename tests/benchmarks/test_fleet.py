@@ -28,6 +28,13 @@ def test_search_ends_just_below_the_capacity(capacity: int) -> None:
     assert 0 <= capacity - find_largest(lambda nodes: nodes <= capacity) <= max(1_000, capacity / 10)
 
 
+def test_repeat_rejects_a_size_that_holds_only_once(monkeypatch) -> None:
+    outcomes = {200: [True, False], 100: [True, True, True]}
+    monkeypatch.setattr("benchmarks.fleet.__main__._run", lambda *arguments: outcomes[arguments[-1]].pop(0))
+    main(["--until-held", "--repeat", "3", "--nodes", "200", "100", "50"])
+    assert outcomes == {200: [], 100: []}
+
+
 def test_overload_multiplies_the_rate_only_during_its_period() -> None:
     plan = Plan("library", 480, 8, overload=2, overload_seconds=2)
     seconds = Counter(int(plan.schedule(number, COMMAND_EVERY_S)) for number in range(plan.commands))
