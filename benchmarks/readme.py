@@ -31,7 +31,7 @@ def _format_capacity(fleets: Sequence[Result], series: str) -> str:
     held = find_largest_held(group_by_series(fleets).get(series, []))
     if held is None:
         raise MissingResultError(series)
-    return f"{held.plan.nodes:,} nodes (a {held.plan.seconds} s run)"
+    return f"{held.plan.nodes:,} nodes ({held.plan.seconds} s runs)"
 
 
 def _format_figures(report: Report, fleets: Sequence[Result]) -> str:
@@ -50,7 +50,7 @@ def _format_figures(report: Report, fleets: Sequence[Result]) -> str:
             f"{orm_read.cpu_baseline:.0f} µs with SQLAlchemy's ORM, {plain_read.cpu_baseline:.0f} µs with psycopg",
         ],
         [
-            "The largest tested fleet that one process held with tokens, metrics and Sentry on, without HTTP",
+            "The largest tested fleet that one process held repeatedly with tokens, metrics and Sentry, without HTTP",
             f"**{_format_capacity(fleets, 'mesh_storage + tokens + metrics + sentry')}**",
             f"{_format_capacity(fleets, 'psycopg pool')} with a psycopg pool, without those features",
         ],

@@ -18,8 +18,8 @@ import pytest
 from tests.support.platforms import IS_LINUX
 from tests.support.processes import eventually
 
-OFFLINE = ["--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
-"""Keeps Chromium from contacting its vendor's services during a test."""
+QUIET = ["--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+"""Reduces the requests that Chromium makes on its own during a test."""
 
 
 class Box(NamedTuple):
@@ -95,7 +95,7 @@ def browsing(url: str, *, width: int = 1280, touch: bool = False) -> Generator[B
     ours, theirs = socket.socketpair()
     ours.settimeout(60)
     with ours, theirs, tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
-        options = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={profile}", *OFFLINE]
+        options = ["--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={profile}", *QUIET]
         command = ["/bin/sh", "-c", 'exec "$@" --remote-debugging-pipe 3<&0 4<&0', "sh", program, *options]
         with subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True) as process:
             theirs.close()
