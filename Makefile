@@ -72,8 +72,8 @@ test-versions: install ## Run the dependency-sensitive tests with the lowest and
 
 # Tests that depend on the PostgreSQL version. The asyncio, uvloop and PgBouncer variants are excluded because they
 # send the same SQL as the remaining tests.
-SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors kv leases messaging nodes postgres raft replicas \
-	repositories schema tenants transactions cache/test_cached_reads.py orm/test_columns.py storage/test_health.py \
+SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors history kv leases messaging nodes postgres raft \
+	replicas repositories schema tenants transactions cache/test_cached_reads.py orm/test_columns.py storage/test_health.py \
 	storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
 	-k 'not asyncio and not uvloop and not pgbouncer'
 
@@ -131,6 +131,7 @@ bench: install ## Compare with the previous release and with plain psycopg, and 
 
 FLEET := $(BIN)/python -m benchmarks.fleet --json benchmarks/fleet.json
 CAPACITY := $(FLEET) --until-held --seconds 15
+HISTORY := $(BIN)/python -m benchmarks.fleet.history --json benchmarks/history.json
 
 bench-release: install ## Measure the manual's single-server figures and update its tables; needs an idle machine
 	$(BIN)/python -m benchmarks --rounds 3 --json benchmarks/results.json
@@ -138,6 +139,8 @@ bench-release: install ## Measure the manual's single-server figures and update 
 	$(MAKE) bench-fleet
 	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 6000
 	$(FLEET) --page docs/scaling.md
+	$(HISTORY)
+	$(HISTORY) --page docs/scaling.md
 	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
 	$(BIN)/python -m benchmarks.readme
 
