@@ -4,7 +4,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from mesh_storage.messaging.sql.claim import DISTRIBUTED
-from mesh_storage.messaging.sql.delete import purge
 from mesh_storage.models import ConfigEntry, StateEntry
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import table_of
@@ -84,7 +83,7 @@ OUTDATED = Statement(
 The statement returns the number of expired entries, the number of deleted change log entries, and whether the database
 is distributed.
 """
-MESSAGES = purge("timestamp < floor(extract(epoch FROM now() - :older_than))::bigint")
+CUTOFF = Statement("SELECT floor(extract(epoch FROM now() - :older_than))::bigint")
 MAY_HIDE_ROWS = Statement("""
     SELECT bool_or(row_security_active(name))
     FROM unnest(ARRAY['mesh_messages', 'mesh_deliveries', 'mesh_state', 'mesh_runtime_config']) AS name

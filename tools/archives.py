@@ -13,7 +13,12 @@ from io import BytesIO
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASES = {"0.1.0": ("8f5c98c", "0028"), "0.2.0": ("0b23817", "0030"), "0.3.0": ("3ab972c", "0034")}
+RELEASES = {
+    "0.1.0": ("8f5c98c", "0028"),
+    "0.2.0": ("0b23817", "0030"),
+    "0.3.0": ("3ab972c", "0034"),
+    "0.4.0": ("342bead", "0036"),
+}
 """The commit and head revision of each earlier release, oldest first."""
 
 

@@ -21,6 +21,7 @@ from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.health import check_health
 from mesh_storage.aio.lease import AsyncLease
+from mesh_storage.aio.maintenance_run import run_maintenance
 from mesh_storage.aio.mirror import AsyncMirror
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
@@ -344,14 +345,10 @@ class AsyncMeshStorage(AsyncStorageView):
         messages_age = None
         if messages_older_than is not None:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
-        total = Maintained()
         options = TransactionOptions(autocommit=True)
-        while True:
-            async with AsyncUnitOfWorkContext(self, self._pool, options) as uow:
-                removed = await uow.maintenance.step(changes_age, messages_age)
-            total += removed
-            if not removed:
-                return total
+        return await run_maintenance(
+            lambda: AsyncUnitOfWorkContext(self, self._pool, options), changes_age, messages_age
+        )
 
     def lease(self, name: str, holder: bytes, *, ttl: Duration, wait: Duration | None = None) -> AsyncLease:
         """Return a named lease, which a `with` block acquires, renews in the background and releases.

@@ -113,6 +113,8 @@ class ChangeQuery:
     def _statement(self, sql: str) -> Statement:
         statement = Statement(sql)
         statement.binary = self._binary
+        has_application_table = any(table.is_as_known for table in self._watched)
+        statement.by_index = not has_application_table
         return statement
 
     def _with_cursor(self, log: str, changed: str, latest: str) -> str:

@@ -37,10 +37,7 @@ class ExpiringEntries(KeyValueStatements[M]):
         """Selects one entry. The statement calls `clock_timestamp()` directly, because the server would have to
         initialize a subquery on each run."""
         self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
-        self.select_many = Statement(
-            f"SELECT {columns} FROM unnest(:key) AS input (wanted) JOIN {table} ON key = wanted WHERE {_LIVE}",
-            key="text[]",
-        )
+        self.select_many = Statement(f"SELECT {columns} FROM {table} WHERE key = ANY(:key) AND {_LIVE}", key="text[]")
         self.version = statement(f"SELECT version FROM {table} WHERE {_FOUND}")
         self.page = statement(f'SELECT {columns} FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C" LIMIT :limit')
         self.all = statement(f'SELECT key, value FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C"')

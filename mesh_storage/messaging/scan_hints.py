@@ -30,10 +30,12 @@ _REMOVING_S = 10.0
 
 
 class MessagePosition(NamedTuple):
-    """The sort key of a message in chronological order."""
+    """How far a purge has come, in the chronological order of messages."""
 
     timestamp: int = -(2**63)
     id: str = ""
+    receiver: str | None = None
+    """The receiver of the last result that was deleted, or None if the purge is finished with this message."""
 
 
 FIRST = MessagePosition()

@@ -18,6 +18,7 @@ for model in (Mesh, Node, Route, Message, StateEntry, NodeState, LogEntry, Routi
     hide_deferred(model)
     type.__setattr__(model, "__init__", quick_constructor(model))
     LIBRARY_OBJECTS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
+    LIBRARY_OBJECTS.update(model.__mapper__.iterate_properties)
 type.__setattr__(Node, "labels", LabelsAttribute(Node))
 alembic_hooks.follow_alembic()
 

@@ -8,11 +8,18 @@ from mesh_storage.models.base import Base
 from mesh_storage.models.column_types import NOT_REFLECTED, not_empty
 
 _CLAIMABLE = "state IN ('queued', 'leased')"
-# Some indexes are meant only for queries over many deliveries. Those indexes are built on this expression instead of
-# the plain `state` column. A statement that targets a few specific deliveries omits the COLLATE clause, so it cannot
-# use those indexes. Otherwise, a planner without good statistics could choose such an index over the primary key, and
-# scan all leased deliveries.
+# A statement can use an index for listings only if it contains these expressions, so a lookup by key never does.
 STATE_OF_LISTS = 'state COLLATE "C"'
+HAS_LISTED_STATE = f"{STATE_OF_LISTS} > ''"
+MESSAGE_OF_RESULTS = 'message_id COLLATE "C"'
+HAS_LISTED_MESSAGE = f"{MESSAGE_OF_RESULTS} > ''"
+
+
+def _index_results(name: str, **options: Any) -> Index:
+    """Return the index that lists a message's receivers in code point order, whatever the database's collation is."""
+    columns = text(MESSAGE_OF_RESULTS), text('receiver COLLATE "C"')
+    return Index(name, *columns, info=NOT_REFLECTED, **options)
+
 
 DELIVERIES: Table[Any] = Table(
     "mesh_deliveries",
@@ -39,10 +46,22 @@ DELIVERIES: Table[Any] = Table(
         postgresql_where=text(f"{STATE_OF_LISTS} IN ('queued', 'leased')"),
     ),
     Index("mesh_deliveries_open_idx", text(STATE_OF_LISTS), "seq", info=NOT_REFLECTED),
-    Index("mesh_deliveries_open_of_one_idx", text(STATE_OF_LISTS), "receiver", "seq", info=NOT_REFLECTED),
+    Index(
+        "mesh_deliveries_open_of_one_idx",
+        text(STATE_OF_LISTS),
+        "receiver",
+        "seq",
+        postgresql_where=text(HAS_LISTED_STATE),
+        info=NOT_REFLECTED,
+    ),
+    _index_results("mesh_deliveries_results_idx", postgresql_where=text(HAS_LISTED_MESSAGE)),
     Index(None, "receiver", "key", "seq", postgresql_where=text("key IS NOT NULL")),
     Index(None, "receiver", "seq", postgresql_where=text("state = 'dead'")),
-    Index(None, "expires_at", postgresql_where=text("expires_at IS NOT NULL")),
+    Index(
+        None,
+        "expires_at",
+        postgresql_where=text("expires_at IS NOT NULL AND state <> 'dead'"),
+    ),
 )
 LANES: Table[Any] = Table(
     "mesh_delivery_lanes",
@@ -61,4 +80,6 @@ OUTCOMES: Table[Any] = Table(
     Column("settled_at", DateTime(timezone=True), nullable=False),
     Column("result", LargeBinary),
     CheckConstraint("state IN ('done', 'expired')", name="state"),
+    # `distribute` changes the type of `receiver`, which would rebuild a partial index under an exclusive lock.
+    _index_results("mesh_outcomes_results_idx"),
 )

@@ -77,6 +77,10 @@ class Node(Versioned):
         not_empty("ip_address"),
         CheckConstraint("port BETWEEN 1 AND 65535", name="port"),
         status(),
+        # Several B-trees contain these columns, and look equally cheap if the table seems empty. A hash index looks
+        # cheaper, so even a foreign key check, whose SQL the library cannot change, never reads a whole index.
+        Index("nodes_node_id_hash_idx", "node_id", postgresql_using="hash"),
+        Index("nodes_node_name_hash_idx", "node_name", postgresql_using="hash"),
         Index(None, "status", "node_id"),
         Index(None, "region_id", "node_id"),
         # Applications recognize a duplicate node name by this name in `AlreadyExistsError.constraint`.
@@ -164,6 +168,7 @@ class Route(Versioned):
         CheckConstraint("route_bandwidth >= 0 AND route_bandwidth < 'Infinity'", name="route_bandwidth"),
         CheckConstraint("route_cost >= 0", name="route_cost"),
         status(),
+        Index("routes_route_id_hash_idx", "route_id", postgresql_using="hash"),  # See the hash indexes of `Node`.
         Index(None, "source_node_id", "route_id"),
         Index(None, "target_node_id", "route_id"),
     )

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 LABELS = "mesh_labels"
 """The name of the column and of the mapped attribute behind `Node.labels`."""
 LIBRARY_OBJECTS: set[Any] = set()
-"""The columns, indexes and constraints that the library defines, excluding any added by application subclasses."""
+"""The columns, indexes, constraints and relationships that the library defines, and no application has added."""
 REGISTRIES = WeakSet[registry]()
 """The SQLAlchemy registries of all models that have been used with a repository.
 

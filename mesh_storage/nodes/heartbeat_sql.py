@@ -8,6 +8,7 @@ from mesh_storage.models.column_types import clamp_timestamp_sql
 from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
+from mesh_storage.tables.index_access import seek
 from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
 
@@ -30,27 +31,27 @@ MERGE_ROWS = InsertTemplate(_INSERT, ":key, CAST(:value AS jsonb)", _MERGING)
 # `updated_at` is deliberately not indexed. Every heartbeat changes it, so an index would prevent HOT updates.
 _IS_STALE = "s.updated_at < now() - :older_than"
 _TIME = clamp_timestamp_sql("s.updated_at")
-# A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
-# under a name that several nodes have belongs to no node. OFFSET 0 prevents an anti-join, for which the planner
-# would expect one row and then choose quadratic joins.
-_HAS_UNIQUE_NAME = """NOT EXISTS (
-    SELECT FROM nodes AS namesake WHERE namesake.node_name = n.node_name AND namesake.node_id <> n.node_id OFFSET 0
-)"""
-_OF_NODE = f"""(
-    EXISTS (SELECT FROM nodes AS n WHERE n.node_id = s.node_id)
-    OR EXISTS (SELECT FROM nodes AS n WHERE n.node_name = s.node_id AND {_HAS_UNIQUE_NAME})
-)"""
-_LATEST_OF_NODE = " AND ".join(
-    (
-        _OF_NODE,
-        *(
-            f"""NOT EXISTS (
-                SELECT FROM nodes AS n JOIN mesh_node_state AS other ON other.node_id = n.{other}
-                WHERE n.{own} = s.node_id AND other.updated_at > s.updated_at AND {_HAS_UNIQUE_NAME}
-            )"""
-            for own, other in (("node_id", "node_name"), ("node_name", "node_id"))
-        ),
+
+
+def _has_node(column: str, value: str, condition: str = "true", alias: str = "n") -> str:
+    """Return the condition that a node has a value in an indexed column, and meets `condition`."""
+    key = f"{alias}.{column}"
+    return (
+        f"((SELECT true FROM nodes AS {alias} WHERE {seek(key, value)} AND {condition} ORDER BY {key} LIMIT 1) IS TRUE)"
     )
+
+
+def _is_superseded(own: str, other: str) -> str:
+    is_newer = f"(SELECT updated_at FROM mesh_node_state WHERE node_id = n.{other}) > s.updated_at"
+    return _has_node(own, "s.node_id", f"{is_newer} AND {_HAS_UNIQUE_NAME}")
+
+
+# A node may report under its id or its name. If a state exists under both, the more recent state is used. A state
+# under a name that several nodes have belongs to no node.
+_HAS_UNIQUE_NAME = "NOT " + _has_node("node_name", "n.node_name", "namesake.node_id <> n.node_id", "namesake")
+_OF_NODE = f"({_has_node('node_id', 's.node_id')} OR {_has_node('node_name', 's.node_id', _HAS_UNIQUE_NAME)})"
+_LATEST_OF_NODE = (
+    f"{_OF_NODE} AND NOT {_is_superseded('node_id', 'node_name')} AND NOT {_is_superseded('node_name', 'node_id')}"
 )
 
 
@@ -93,14 +94,14 @@ def resume_parameters(after: object) -> dict[str, object]:
 _NOT_LOST = "(s.lost_at IS NULL OR s.lost_at < s.updated_at)"
 
 
-def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
+def _mark_lost(source: str, condition: str, is_silent: str, lock: str = "") -> Statement:
     return Statement(
         f"""
         WITH silent AS MATERIALIZED (
             SELECT s.node_id FROM {source} AS s WHERE {_IS_STALE} AND {_NOT_LOST} AND {condition} LIMIT :limit {lock}
         )
         UPDATE mesh_node_state AS s SET lost_at = {CLOCK_TIMESTAMP} FROM silent
-        WHERE s.node_id = silent.node_id AND {_IS_STALE} AND {_NOT_LOST} RETURNING {_COLUMNS}
+        WHERE {is_silent} AND {_IS_STALE} AND {_NOT_LOST} RETURNING {_COLUMNS}
         """,
         older_than="interval",
     )
@@ -109,7 +110,9 @@ def _mark_lost(source: str, condition: str, lock: str = "") -> Statement:
 # On a single server, `MARK_LOST` skips locked rows. The transaction that holds such a lock is either recording a
 # heartbeat or marking the node as lost.
 MARK_LOST = StatementVariants(
-    single_server=_mark_lost("mesh_node_state", _LATEST_OF_NODE, "FOR UPDATE OF s SKIP LOCKED"),
-    distributed=_mark_lost(_STALE_STATES, _OF_NODE),
+    single_server=_mark_lost(
+        "mesh_node_state", _LATEST_OF_NODE, seek("s.node_id", "silent.node_id"), "FOR UPDATE OF s SKIP LOCKED"
+    ),
+    distributed=_mark_lost(_STALE_STATES, _OF_NODE, "s.node_id = silent.node_id"),
 )
 """Marks stale nodes as lost and returns their states. The distributed variant may wait for row locks."""

@@ -51,7 +51,15 @@ class _Compiled(Statement):
     """
 
     def __init__(
-        self, sql: str, *, table: str, binary: bool, writes: bool, of_arrays: bool, returned: IdentitiesOf | None
+        self,
+        sql: str,
+        *,
+        table: str,
+        binary: bool,
+        writes: bool,
+        of_arrays: bool,
+        by_index: bool,
+        returned: IdentitiesOf | None,
     ) -> None:
         super().__init__(sql)
         self.returned_identities = returned
@@ -59,6 +67,7 @@ class _Compiled(Statement):
         self.tables |= {table}
         self.written = frozenset({table} if writes else ())
         self.binary = binary
+        self.by_index = by_index
         self.writes = writes
         self.changes_versions = writes
         self.is_callers = not of_arrays

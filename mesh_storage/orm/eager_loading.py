@@ -13,12 +13,15 @@ from sqlalchemy.orm.attributes import set_committed_value
 from sqlalchemy.sql.base import ExecutableOption
 
 from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import NodeState
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
 from mesh_storage.orm.criteria_cache import Bound, Query, cached
 from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import Row
 from mesh_storage.tables import validation
+from mesh_storage.tables.index_access import look_up, seek_expression
 
 
 def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:
@@ -53,14 +56,15 @@ class Related:
         self._relationship = relationship
         self._target: ModelInfo[Any] = model_of(relationship.mapper.class_)
 
-    def select(self, entities: Sequence[Any]) -> Bound:
+    def select(self, entities: Sequence[Any], *, is_distributed: bool) -> Bound:
         """Return the query for the related rows. Each row ends with the index of its parent in `entities`."""
         model = self._model
         keys = {
             internal("key", n): [model.values[name].send(vars(entity)[name]) for entity in entities]
             for n, name in enumerate(model.keys)
         }
-        return cached((model, self._relationship), self._query).bound({NUMBER: list(range(len(entities))), **keys})
+        query = cached((model, self._relationship, is_distributed), lambda: self._query(is_distributed=is_distributed))
+        return query.bound({NUMBER: list(range(len(entities))), **keys})
 
     def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> None:
         """Set the relationship on each parent. Parents that refer to the same row share one related object."""
@@ -76,7 +80,7 @@ class Related:
                 entity, relationship.key, children if relationship.uselist else next(iter(children), None)
             )
 
-    def _query(self) -> Query:
+    def _query(self, *, is_distributed: bool) -> Query:
         model = self._model
         parent = aliased(self._model.model)
         values = {internal("key", number): model.values[name] for number, name in enumerate(model.keys)}
@@ -85,6 +89,19 @@ class Related:
             getattr(parent, name) == codec.received(parents.c[key])
             for name, (key, codec) in zip(model.keys, values.items(), strict=True)
         ]
+        # Citus cannot look up a distributed node state for each row.
+        if self._relationship in LIBRARY_OBJECTS and not (is_distributed and self._target.model is NodeState):
+            return self._look_up(parents)
         rows = sa.select(*self._target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
         rows = rows.join(parents, sa.and_(*key_matches)).join(getattr(parent, self._relationship.key))
-        return self._target.query(rows.order_by(*self._relationship.order_by or self._target.ties), of_arrays=True)
+        rows = rows.order_by(*self._relationship.order_by or self._target.ties)
+        return self._target.query(rows, of_arrays=True, by_index=False)
+
+    def _look_up(self, parents: Any) -> Query:
+        """Return the query for one of the library's relationships, which all join by a single indexed column."""
+        ((local, remote),) = self._relationship.local_remote_pairs or []
+        (key,) = self._model.ties
+        parent = sa.select(local, parents.c[NUMBER]).where(seek_expression(key, parents.c[internal("key", 0)]))
+        found = look_up(parents, parent.order_by(key)).subquery()
+        rows = look_up(found, self._target.selected.add_columns(found.c[NUMBER]).where(remote == found.c[0]))
+        return self._target.query(rows.order_by(rows.selected_columns[self._target.ties[0].name]), of_arrays=True)

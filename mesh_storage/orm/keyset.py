@@ -227,20 +227,22 @@ class Listing(Generic[M]):
         """
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
-            kind, self.model.query(self._page(place), self._expressions.form)
+            kind, self.model.query(self._page(place), self._expressions.form, by_index=self._is_by_index())
         )
         positions = {internal("place", number): value for number, value in enumerate(place or ())}
         return query.bound({**positions, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
 
     def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
         """Return the query for `limit` rows after the first `offset`, or for all of those rows if `limit` is None."""
-        kind = ("rows", limit is None, not offset, for_update, is_ordered)
+        kind = ("rows", self._purpose(), limit is None, not offset, for_update, is_ordered)
         form = self._expressions.form
         if kind not in self._pages:
             rows = self._selected.where(*self._expressions.conditions(self._selected))
-            rows = rows.order_by(*(key.ordered(has_nulls=True) for key in self._keys() if is_ordered))
+            rows = self._sort(rows, [key.ordered(has_nulls=True) for key in self._keys() if is_ordered])
             rows = rows.offset(_OFFSET) if offset else rows
-            self._pages[kind] = self.model.reading(rows if limit is None else rows.limit(LIMIT), form, for_update)
+            self._pages[kind] = self.model.reading(
+                rows if limit is None else rows.limit(LIMIT), form, for_update, by_index=self._is_by_index()
+            )
         parameters = {LIMIT.key: limit, IDENTITIES: None}
         if offset:
             parameters[_OFFSET.key] = offset
@@ -291,6 +293,10 @@ class Listing(Generic[M]):
                 field="after",
             )
         return place
+
+    def _is_by_index(self) -> bool:
+        """Return whether one index has the matching rows in sort order."""
+        return not self._expressions.order and self.model.is_keyed(self._expressions.criteria)
 
     def _is_plain(self) -> bool:
         return self._is_by_text and self.model.is_binary
@@ -345,4 +351,7 @@ class Listing(Generic[M]):
         return parts[0] if len(parts) == 1 else sa.union_all(*parts).limit(LIMIT)
 
     def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
-        return rows.where(*conditions).order_by(*order).limit(LIMIT)
+        return self._sort(rows.where(*conditions), order).limit(LIMIT)
+
+    def _sort(self, rows: Rows, order: list[Any]) -> Rows:
+        return rows.order_by(*order)

@@ -22,6 +22,7 @@ from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.orm.write_values import preparer_of
 from mesh_storage.postgres.statement import IDENTITIES, Row
+from mesh_storage.tables.index_access import look_up
 
 _VALUE = internal("value")
 _WANTED = internal("wanted")
@@ -50,7 +51,11 @@ class BatchLookup:
             conditions.append(column == codec.received(value) if unique is None else _compare(column, value))
         unnested = sa.func.unnest(*arrays).table_valued(*self._parameters, with_ordinality=_POSITION, name=_WANTED)
         wanted = unnested.render_derived(name=_WANTED)
-        rows = model.selected.join(wanted, sa.and_(*conditions)).add_columns(wanted.c[_POSITION])
+        if model.is_library_table:
+            rows = look_up(wanted, model.selected.where(*conditions))
+        else:
+            rows = model.selected.join(wanted, sa.and_(*conditions))
+        rows = rows.add_columns(wanted.c[_POSITION])
         self._query = model.query(rows.limit(sa.literal_column(str(_MAX_ROWS))), of_arrays=True)
 
     def bind(self, keys: Sequence[Row]) -> Bound:

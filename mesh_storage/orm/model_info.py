@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import CITEXT
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
-from sqlalchemy.sql import visitors
+from sqlalchemy.sql import operators, visitors
 
 from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, is_labels, public_name, unlisted
@@ -83,6 +83,8 @@ class ModelInfo(Generic[M]):
         # Application columns are read in text format. A column's actual type may differ from the type that the model
         # declares, and psycopg may be unable to decode the actual type in binary format.
         self.is_binary = not self.documents and LIBRARY_OBJECTS.issuperset(self._read.values())
+        self.is_library_table = all(column in LIBRARY_OBJECTS for column in self.ties) and not self.computed
+        """Whether the model reads only a library table, whose indexes are known, without SQL of the application."""
         self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
         """A Core SELECT of all the model's rows."""
         self.entities: Rows = sa.select(cast("Any", model))
@@ -114,17 +116,21 @@ class ModelInfo(Generic[M]):
         lock = self.lock(for_update)
         return rows if lock is None else rows.with_for_update(**lock)
 
-    def reading(self, rows: Rows, form: Any, for_update: ForUpdate) -> Query:
+    def reading(self, rows: Rows, form: Any, for_update: ForUpdate, *, by_index: bool = True) -> Query:
         """Compile a SELECT, with a row lock if `for_update` is set."""
         if not for_update:
-            return self.query(rows, form)
-        return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities)
+            return self.query(rows, form, by_index=by_index)
+        return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities, by_index=by_index)
 
-    def writing(self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool) -> Query:
+    def writing(
+        self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool, by_index: bool = True
+    ) -> Query:
         """Compile an UPDATE or DELETE, which returns the affected primary keys if `returns_keys` is true."""
         if returns_keys:
-            return self.query(statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys)
-        return self.query(statement, form, writes=True)
+            return self.query(
+                statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys, by_index=by_index
+            )
+        return self.query(statement, form, writes=True, by_index=by_index)
 
     def query(
         self,
@@ -133,6 +139,7 @@ class ModelInfo(Generic[M]):
         *,
         writes: bool = False,
         of_arrays: bool = False,
+        by_index: bool = True,
         returned: IdentitiesOf | None = None,
     ) -> Query:
         """Compile a statement on the model's table.
@@ -140,7 +147,14 @@ class ModelInfo(Generic[M]):
         `returned` is a function that extracts the primary keys from the rows that a write returns.
         """
         return Query(
-            element, self.table.name, form, binary=self.is_binary, writes=writes, of_arrays=of_arrays, returned=returned
+            element,
+            self.table.name,
+            form,
+            binary=self.is_binary,
+            writes=writes,
+            of_arrays=of_arrays,
+            by_index=by_index and self.is_library_table,
+            returned=returned,
         )
 
     def identities(self, rows: Sequence[Row]) -> list[Identity]:
@@ -239,6 +253,20 @@ class ModelInfo(Generic[M]):
         """The statement that deletes a row by primary key."""
         return self.writing(sa.delete(self.table).where(self.has_key), returns_keys=not self._has_plain_key)
 
+    def is_keyed(self, criteria: Sequence[Any], attribute: str | None = None) -> bool:
+        """Return whether SQL elements select all rows, or only compare the primary key or `attribute` with values.
+
+        Any other criteria are the application's SQL, for which only the planner can choose an index.
+        """
+        columns = {self.columns[attribute or self.keys[0]]}
+        return all(
+            criterion.__class__ is sa.BinaryExpression
+            and criterion.operator in (operators.eq, operators.in_op, operators.gt)
+            and criterion.right.__class__ is sa.BindParameter
+            and criterion.left in columns
+            for criterion in criteria
+        )
+
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
         """Return a statement that counts, tests for or deletes the rows that match the criteria.
 
@@ -248,13 +276,18 @@ class ModelInfo(Generic[M]):
 
         def make() -> Query:
             conditions = expressions.conditions(self.selected)
+            by_index = self.is_keyed(expressions.criteria)
             if purpose.startswith("delete"):
                 delete = sa.delete(self.table).where(*conditions)
-                return self.writing(delete, expressions.form, returns_keys=purpose == "delete_returning")
+                return self.writing(
+                    delete, expressions.form, returns_keys=purpose == "delete_returning", by_index=by_index
+                )
             rows = self.selected.where(*conditions)
             if purpose == "exists":
-                return self.query(rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form)
-            return self.query(rows.with_only_columns(sa.func.count()), expressions.form)
+                return self.query(
+                    rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form, by_index=by_index
+                )
+            return self.query(rows.with_only_columns(sa.func.count()), expressions.form, by_index=by_index)
 
         return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)
 

@@ -13,15 +13,17 @@ from sqlalchemy.dialects.postgresql import insert
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.column_codecs import NUMBER, dialect, numbered_rows
 from mesh_storage.orm.column_defaults import Columns, Names
-from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, cached, with_arrays
+from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached, with_arrays
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
+from mesh_storage.tables.index_access import look_up
 
 Sent: TypeAlias = dict[str, Any]
 """An object's encoded values, keyed by attribute name."""
 
 _EXPECTED = internal("expected")
+_CTID: sa.ColumnClause[Any] = sa.literal_column("ctid")
 _INDEXES = sa.table("pg_index", *map(sa.column, ("indrelid", "indimmediate", "indkey")), schema="pg_catalog")
 _ATTRIBUTES = sa.table("pg_attribute", *map(sa.column, ("attrelid", "attname", "attnum")), schema="pg_catalog")
 _MAX_KEY_LOCKS = 256
@@ -147,7 +149,8 @@ class WriteStatements:
             # columns that a subclass added to the table.
             kept_as_is = {column: column for column in model.table.columns if column.onupdate is not None}
             update = sa.update(model.table).where(*conditions).values(kept_as_is | columns)
-            return model.writing(update, given.form, returns_keys=returns_keys)
+            by_index = not expressions and model.is_keyed(given.criteria)
+            return model.writing(update, given.form, returns_keys=returns_keys, by_index=by_index)
 
         query = given.kept((self, "update_matching", names, tuple(expressions), returns_keys), make)
         return query.bound(self._parameters(names, [values], many=False) | {IDENTITIES: None}, given.form)
@@ -162,9 +165,10 @@ class WriteStatements:
         known, names = self._split(rows[0], by)
 
         def make() -> Query:
-            stored, values = self._join_stored(by, known, names)
+            source, values = self._input(known + names, many=True)
             differs = sa.or_(sa.false(), *(_differs(self._model.columns[name], values[name]) for name in names))
-            selected = stored.with_only_columns(*self._model.columns.values(), differs, *stored.selected_columns)
+            columns = [*self._model.columns.values(), differs.label(internal("differs")), source.c[NUMBER]]
+            selected = self._join_stored(source, values, by, columns)
             return self._model.query(self._with_deferrable_check(selected, by), writes=True, of_arrays=True)
 
         return cached((self, "compare", by, known, names), make).bound(self._parameters(known + names, rows, many=True))
@@ -189,14 +193,25 @@ class WriteStatements:
         model = self._model
 
         def make() -> Query:
-            stored, values = self._join_stored(by, known, names)
-            keys = [model.columns[name] for name in model.keys]
-            columns = [*(values[name].label(self._numbers[name]) for name in names), *(key.label(None) for key in keys)]
-            locking = stored.add_columns(*columns).order_by(*keys).with_for_update(of=model.table, key_share=True)
-            number, *locked = locking.subquery(internal("locked")).c
-            key_matches = [
-                self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)
-            ]
+            source, values = self._input(known + names, many=True)
+            keys = [model.columns[name].label(internal("key", number)) for number, name in enumerate(model.keys)]
+            given = [source.c[NUMBER], *(values[name].label(self._numbers[name]) for name in names)]
+            stored = self._join_stored(source, values, by, [*given, *keys])
+            if model.is_library_table:
+                # If a row was updated while this statement waited for it, its new `ctid` is not visible yet. The row
+                # then stays locked, and `put` replaces it in its next round.
+                found = stored.order_by(*(stored.selected_columns[key.name] for key in keys)).subquery()
+                is_found = model.ties[0] == found.c[keys[0].name]
+                lock = sa.select(*found.c, _CTID.label(internal("place"))).where(is_found)
+                locking = look_up(found, lock.with_for_update(key_share=True))
+                number, *locked = locking.subquery(internal("locked")).c
+                key_matches = [_CTID == locked[-1]]
+            else:
+                locking = stored.order_by(*keys).with_for_update(of=model.table, key_share=True)
+                number, *locked = locking.subquery(internal("locked")).c
+                key_matches = [
+                    self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)
+                ]
             replaced = self._build_update(dict(zip(names, locked, strict=False))).where(*key_matches)
             return self._query(replaced, number, many=True)
 
@@ -231,16 +246,14 @@ class WriteStatements:
         """Return the names of a row's key attributes that are not None, and the names of its non-key attributes."""
         return tuple(name for name in by if row[name] is not None), self._in_order(row.keys() - by)
 
-    def _join_stored(self, by: Names, known: Names, names: Names) -> tuple[sa.Select[Any], dict[str, Any]]:
-        """Return a query that joins the input rows to the stored rows, and an SQL expression for each input attribute.
-
-        The query selects the row number of each input row that has a matching stored row.
-        """
-        source, values = self._input(known + names, many=True)
+    def _join_stored(self, source: Any, values: Mapping[str, Any], by: Names, columns: list[Any]) -> Rows:
+        """Return a query that selects `columns` for each input row that has a stored row with the same key `by`."""
         # A comparison with None is rendered as IS NULL.
         key_matches = [self._model.columns[name] == values.get(name) for name in by]
-        numbers = self._model.selected.with_only_columns(source.c[NUMBER])
-        return numbers.join_from(self._model.table, source, sa.and_(*key_matches)), values
+        selected = self._model.selected.with_only_columns(*columns)
+        if self._model.is_library_table:
+            return look_up(source, selected.where(*key_matches))
+        return selected.join_from(self._model.table, source, sa.and_(*key_matches))
 
     def _build_update(self, values: Mapping[str, Any]) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}

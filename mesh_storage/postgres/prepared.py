@@ -25,8 +25,8 @@ Statements are not re-prepared before libpq 17, because the old prepared stateme
 _BAD_PLAN_LIFE = 1 / 60
 """The fraction of `PLAN_LIFE_S` after which a statement that has become slow is prepared again.
 
-A plan that was chosen for a small table stays in use until the server analyzes the table, which may take a minute. With
-such an outdated plan, claiming deliveries from a queue that had grown took 50 times as long.
+A plan that was chosen for a small table stays in use until the server analyzes the table, which may take a minute. This
+concerns only the statements that are planned from statistics, such as those of application tables.
 """
 _MAX_BACKOFF = 8
 """The largest factor by which that time grows while each new plan seems slow too.
@@ -50,6 +50,8 @@ class Prepared:
         self.format = int(statement.binary)
         self.is_reused = True
         """Whether the server keeps the statement under a name, for later executions."""
+        self.by_index: bool | None = None
+        """Whether this connection plans the statement with the settings of `index_plans`."""
         self.transformer = Transformer(context)
         self.names: dict[tuple[int, ...] | None, bytes] = {}
         """The server-side names of the prepared statement, keyed by parameter types."""
@@ -94,26 +96,26 @@ BoundStatement = tuple[Prepared, bytes, Sequence[Buffer | None]]
 """A prepared statement, its name on the server and its encoded parameters."""
 
 
-def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQGen[tuple[PGresult, bool]]:
+def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQGen[tuple[PGresult, float]]:
     """Read all results of a pipeline, and return the first error, or the last result if there is no error.
 
-    The second return value is true if the returned result belongs to the pipeline's last statement. The results before
-    it are appended to `earlier`.
+    The second return value is the number of later steps, which an error has kept from running. The results before the
+    returned one are appended to `earlier`.
     """
     yield from generators.send(pgconn)
     (decisive,) = yield from generators.fetch_many(pgconn)
-    is_last = True
+    skipped = 0
     while True:
         try:
             (result,) = yield from generators.fetch_many(pgconn)
         except psycopg.OperationalError:
             if decisive.status == _ERROR:  # The server's error explains why the connection was lost.
-                return decisive, False
+                return decisive, math.inf
             raise
         if result.status == _END:
-            return decisive, is_last
+            return decisive, skipped
         if decisive.status == _ERROR:
-            is_last = False
+            skipped += 1
         else:
             if earlier is not None:
                 earlier.append(decisive)

@@ -12,6 +12,7 @@ from psycopg.adapt import PyFormat
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import Base
+from mesh_storage.models.table_names import TABLES
 
 Row = tuple[Any, ...]
 Parameters = Mapping[str, Any]
@@ -38,7 +39,8 @@ _WRITES = re.compile(r""""[^"]*"|'[^']*'|\b(INSERT INTO|UPDATE|DELETE FROM|FOR S
 
 Quoted text, such as the name of an application table, is skipped.
 """
-_WRITTEN = re.compile(r"\b(?:INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
+_WRITTEN = re.compile(r"\b(INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
+_SEARCHES = re.compile(rf"\b(?:FROM|JOIN|UPDATE)\s+(?:{'|'.join(TABLES)})\b")
 
 
 class Numbered(NamedTuple):
@@ -108,6 +110,16 @@ class Statement:
         return any(_WRITES.findall(self._text))
 
     @cached_property
+    def by_index(self) -> bool | None:
+        """Whether the statement is planned with the settings of `index_plans`, or None if they make no difference."""
+        return True if _SEARCHES.search(self._text) else None
+
+    @cached_property
+    def modifications(self) -> list[tuple[str, str]]:
+        """The command and the table of each INSERT INTO, UPDATE and DELETE FROM."""
+        return _WRITTEN.findall(self._text)
+
+    @cached_property
     def tables(self) -> frozenset[str]:
         """The names of the tables in `Base.metadata` that the statement reads or writes."""
         return frozenset(Base.metadata.tables).intersection(re.findall(r"\w+", self._text))
@@ -117,7 +129,7 @@ class Statement:
         """The names of the mapped tables that the statement writes. The delivery tables are not mapped to models."""
         # A model that is mapped to a join has no table name.
         mapped = {getattr(mapper.local_table, "name", None) for mapper in Base.registry.mappers}
-        return frozenset(filter(mapped.__contains__, _WRITTEN.findall(self._text)))
+        return frozenset(table for _, table in self.modifications if table in mapped)
 
     @cached_property
     def changes_versions(self) -> bool:
@@ -131,6 +143,9 @@ class Statement:
         changed = Statement("")
         changed.sql = sql
         changed.binary = self.binary
+        changed.by_index = self.by_index
+        changed.modifications = self.modifications
+        changed.tables = self.tables
         changed.is_callers = True
         changed.is_reused = False
         return changed

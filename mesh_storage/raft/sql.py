@@ -18,6 +18,7 @@ import re
 from mesh_storage.postgres.statement import Identity, Parameters, Statement
 from mesh_storage.raft.types import StoredState
 from mesh_storage.tables import validation
+from mesh_storage.tables.index_access import as_filter, seek
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 _TYPES = {
@@ -107,16 +108,14 @@ class Log:
         kept = f"coalesce((SELECT {_COMPACTED} {_NEWEST}), 0)"
         self.state = self._state()
         """Selects a `StoredState` that is correct even if another application has written to the log."""
-        self.find = _statement(f"SELECT {_ENTRY} {entries} = :index AND log.index > {kept}")
-        self.term = _statement(f"SELECT log.term {entries} = :index AND log.index > {kept}")
+        self.find = _statement(f"SELECT {_ENTRY} {self._at(':index', f'log.index > {kept}')}")
+        self.term = _statement(f"SELECT log.term {self._at(':index', f'log.index > {kept}')}")
         self.count = _statement(f"SELECT count(*) {entries} > {kept}")
         between = f"BETWEEN :start AND :end AND log.index > {kept}"
         self.range = _statement(f"SELECT {_ENTRY} {entries} {between} ORDER BY log.index")
         self.range_within = self._range_within(between)
-        self.delete = _statement(f"DELETE {entries} BETWEEN :start AND :end")
-        self.sweep = _statement(
-            f"DELETE {entries} = ANY(ARRAY(SELECT log.index {entries} <= :end ORDER BY log.index LIMIT :limit))"
-        )
+        self.delete = _statement(self._delete("BETWEEN :start AND :end"))
+        self.sweep = _statement(self._delete("<= :end", "LIMIT :limit"))
         """Deletes up to `limit` of the oldest entries whose index is at most `end`."""
         self.clean = self._clean()
         self.verify = self._verify()
@@ -138,12 +137,21 @@ class Log:
                 AND (commit_index > 0 OR {self._term("snapshot_index + 1")} IS NOT NULL)
             ) END"""
 
-    def _term(self, index: str) -> str:
-        """Return a subquery for the term of the entry at `index`, which is NULL if the entry does not exist.
+    def _at(self, index: str, condition: str = "true") -> str:
+        """Return the clauses that find one entry. The unshared table also has `index` in its primary key."""
+        key = f"log.index = {index}" if self._shared else seek("log.index", index)
+        return (
+            f"FROM {self._table} AS log WHERE {self._mine}{key} AND {as_filter(condition)} ORDER BY log.index LIMIT 1"
+        )
 
-        With EXISTS instead of this subquery, PostgreSQL may read the whole log into a hash table for a single lookup.
-        """
-        return f"(SELECT log.term {self._entries} = {index})"
+    def _term(self, index: str) -> str:
+        """Return a subquery for the term of the entry at `index`, which is NULL if the entry does not exist."""
+        return f"(SELECT log.term {self._at(index)})"
+
+    def _delete(self, indexes: str, limit: str = "") -> str:
+        """Return the DELETE for a range of indexes. An entry is never updated, so its `ctid` is stable."""
+        found = f"SELECT log.ctid {self._entries} {indexes} ORDER BY log.index {limit}"
+        return f"DELETE FROM {self._table} WHERE ctid = ANY(ARRAY({found}))"
 
     def _state(self) -> Statement:
         return _statement(
@@ -185,10 +193,11 @@ class Log:
             WITH RECURSIVE taken (index, bytes) AS (
                 (SELECT log.index, {size}::bigint {self._entries} {between} ORDER BY log.index LIMIT 1)
                 UNION ALL
-                SELECT log.index, taken.bytes + {size} FROM taken JOIN {self._table} AS log
-                ON {self._mine}log.index = taken.index + 1 AND log.index <= :end AND taken.bytes + {size} <= :max_bytes
+                SELECT next.* FROM taken CROSS JOIN LATERAL (
+                    SELECT log.index, taken.bytes + {size} AS bytes {self._at("taken.index + 1")}
+                ) AS next WHERE next.index <= :end AND next.bytes <= :max_bytes
             )
-            SELECT {_ENTRY} FROM taken JOIN {self._table} AS log ON {self._mine}log.index = taken.index
+            SELECT {_ENTRY} {self._entries} BETWEEN (SELECT min(index) FROM taken) AND (SELECT max(index) FROM taken)
             ORDER BY log.index
             """
         )
@@ -263,7 +272,6 @@ class Log:
         entry exists. The flags are followed by the first index with a conflicting term, and by the group's state.
         `:previous_index` is compared with the last index first, because a leader usually appends at the end of the log.
         """
-        entries = self._entries
         return _statement(
             f"""
             WITH head AS MATERIALIZED (SELECT *, {self._is_known} AS is_known {_NEWEST}),
@@ -299,7 +307,7 @@ class Log:
                 RETURNING state.version, {", ".join(f"state.{name}" for name in _NAMES)}
             ),
             cut AS (
-                DELETE {entries} BETWEEN (SELECT cut_from FROM plan) AND (SELECT last_index FROM plan)
+                {self._delete("BETWEEN (SELECT cut_from FROM plan) AND (SELECT last_index FROM plan)")}
                 AND EXISTS (SELECT FROM saved) RETURNING 1
             ),
             added AS (

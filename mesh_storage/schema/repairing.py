@@ -109,7 +109,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
             execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")
             broken = tuple(value(connection, f"SELECT {BROKEN}"))
             frozen = (frozen_sql.WORKER_FUNCTIONS, frozen_sql.DELIVERY_HINT, frozen_sql.SHARD_GUARD)
-            for step in (*_STEPS, *(tuple(frozen_sql.read(revision, "upgrade")) for revision in frozen)):
+            for step in (*_STEPS, *(tuple(frozen_sql.read_current(revision)) for revision in frozen)):
                 runner.retry_while_locked(functools.partial(carry_out, step))
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(

@@ -39,6 +39,7 @@ from mesh_storage.sync.direct.view import StorageView
 from mesh_storage.sync.health import check_health
 from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.sync.lease import Lease
+from mesh_storage.sync.maintenance_run import run_maintenance
 from mesh_storage.sync.mirror import Mirror
 from mesh_storage.sync.postgres.pool import Pool
 from mesh_storage.sync.postgres.replicas import ReplicaReader, Replicas
@@ -346,14 +347,8 @@ class MeshStorage(StorageView):
         messages_age = None
         if messages_older_than is not None:
             messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
-        total = Maintained()
         options = TransactionOptions(autocommit=True)
-        while True:
-            with UnitOfWorkContext(self, self._pool, options) as uow:
-                removed = uow.maintenance.step(changes_age, messages_age)
-            total += removed
-            if not removed:
-                return total
+        return run_maintenance(lambda: UnitOfWorkContext(self, self._pool, options), changes_age, messages_age)
 
     def lease(self, name: str, holder: bytes, *, ttl: Duration, wait: Duration | None = None) -> Lease:
         """Return a named lease, which a `with` block acquires, renews in the background and releases.

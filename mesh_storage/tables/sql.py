@@ -42,10 +42,7 @@ class TableStatements(Generic[M]):
         self.check_key = validation.of_key(f"{self.name}.{self.key_name}", key)
         rows = f"FROM {self.table.name} WHERE {key.name}"
         self.select = Statement(f"SELECT {self.columns} {rows} = :key")
-        self.select_many = Statement(
-            f"SELECT {self.columns} FROM unnest(:key) AS input (wanted) JOIN {self.table.name} ON {key.name} = wanted",
-            key="text[]",
-        )
+        self.select_many = Statement(f"SELECT {self.columns} {rows} = ANY(:key)", key="text[]", planned_by_length=True)
         self.delete = Statement(f"DELETE {rows} = :key")
         self.count = Statement(f"SELECT count(*) FROM {self.table.name}")
         self.page = Statement(

@@ -14,6 +14,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX
 from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.models.inspection import table_of
+from mesh_storage.postgres import index_plans
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.sync.postgres import engine
@@ -229,7 +230,9 @@ class Statistics:
     def _fetch(self, connection: DeadlineConnection, restricted: tuple[str, ...]) -> list[Any]:
         without = self._unsupported + restricted
         if not self._unsupported:
-            return connection.execute(build_query(without)).fetchall()
+            cursor = connection.execute(b"%b; %b" % (index_plans.APPLY_LOCALLY, build_query(without)), prepare=False)
+            cursor.nextset()
+            return cursor.fetchall()
         # In a query that also reads one of its tables, Citus expands the system views, which only a superuser may do.
         names = {gauge.name for gauge in GAUGES if not gauge.name.startswith(without)}
         return [row for name in names for row in connection.execute(build_query((*without, *names - {name})))]

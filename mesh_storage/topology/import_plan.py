@@ -128,7 +128,7 @@ class ImportPlan:
         names.update(filter(None, (node.alternatives.get("name") for node in topology.nodes if node.alternatives)))
         names.update(record.values[end] for record in topology.routes for end in ("source", "target"))
         for part in chunks(names):
-            for node in self._uow.nodes.list(is_among(Node.name, part)):
+            for node in self._uow.nodes.list(Node.name.in_(part), order_by="name"):
                 if self._mesh is not None and node.mesh_id != self._mesh_ids[self._mesh]:
                     self._nodes[node.name][node.mesh_id] = {}  # It matters only that another mesh has the name.
                     continue
@@ -319,11 +319,6 @@ class ImportPlan:
 
     def _problem(self, record: Record, column: str, message: str) -> None:
         self.problems.append(Problem(record.location, column, message))
-
-
-def is_among(attribute: Any, values: list[str]) -> Any:
-    """Return a criterion for a join. With IN and without statistics, the server compares each row with every value."""
-    return attribute.in_(sa.select(_unnest(values)))
 
 
 def read_values(kind: Kind, entity: object) -> Values:

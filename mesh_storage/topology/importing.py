@@ -17,7 +17,7 @@ from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.tables import validation
 from mesh_storage.topology.columns import ATTRIBUTES
 from mesh_storage.topology.files import InputFormat, Paths, collect
-from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, chunks, is_among, merge_labels, read_values
+from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, chunks, merge_labels, read_values
 from mesh_storage.topology.records import KINDS, Kind, Problem, Report, RowChange, Topology, Values, raise_problems
 from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options
@@ -158,7 +158,7 @@ def _lock_and_merge(uow: UnitOfWork, kind: Kind, updates: list[Update]) -> list[
     model = _MODELS[kind]
     by_id = {update.id: update for update in updates}
     rows: list[Values] = []
-    for entity in getattr(uow, kind).list(is_among(model.id, [*by_id]), order_by=model.id, for_update=True):
+    for entity in getattr(uow, kind).list(model.id.in_([*by_id]), for_update=True):
         update = by_id[entity.id]
         row = read_values(kind, entity) | update.values
         if update.labels:

@@ -69,7 +69,7 @@ def random_removal(choose: random.Random, names: list[str], leased: list[Deliver
         lambda uow: uow.messages.cancel(receiver, held=held),
         lambda uow: uow.messages.cancel(receiver, some, held=held),
         lambda uow: uow.messages.ack([each.receipt for each in leased]),
-        lambda uow: uow.maintenance.step(HOUR, None),
+        lambda uow: uow.maintenance.remove_expired(),
     ]
     return choose.choice(removals)
 

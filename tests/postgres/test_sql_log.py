@@ -29,7 +29,7 @@ def test_log_shows_each_statement_once_in_order(storage, log):
         uow.state.put("k", b"")
         uow.commit()
         uow.session.execute(text("TABLE nodes"))
-    verbs = [record.message.split()[0] for record in log.records if record.name == "mesh_storage.sql"]
+    verbs = [record.message.split()[0].rstrip(";") for record in log.records if record.name == "mesh_storage.sql"]
     assert verbs[:6] == ["BEGIN", "INSERT", "COMMIT", "BEGIN", "TABLE", "ROLLBACK"]
 
 

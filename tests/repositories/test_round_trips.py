@@ -237,6 +237,7 @@ def test_lease_check_adds_no_round_trip_to_commit(opened: Opener, wire: Wire) ->
 def test_run_and_health_take_expected_round_trips(opened: Opener, wire: Wire) -> None:
     with opened.storage() as storage:
         assert wire.cost_of(partial(storage.run, put)) == Cost(3 if opened.pooled else 2, 3)
+        storage.health()  # The first check also removes the library's planner settings.
         assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(5, 5))
 
 
@@ -259,7 +260,7 @@ def test_consume_and_maintain_take_expected_round_trips(opened: Opener, wire: Wi
             uow.messages.send(message(9001 + opened.pooled, "queue of its own"))
         # The cost covers one claim with asynchronous commit and one acknowledgment.
         assert wire.cost_of(partial(consume, storage)) == (Cost(6, 6) if opened.pooled else Cost(2, 3))
-        assert wire.cost_of(storage.maintain) == (Cost(8, 8) if opened.pooled else Cost(6, 6))
+        assert wire.cost_of(storage.maintain) == (Cost(14, 14) if opened.pooled else Cost(6, 6))
 
 
 @pytest.mark.slow

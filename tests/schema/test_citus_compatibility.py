@@ -18,7 +18,7 @@ import psycopg
 import pytest
 from sqlalchemy import text
 
-from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, retention_sql, schema
+from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, schema
 from mesh_storage.batching.deliveries import CLAIM_EACH, CLAIM_ON_SHARD
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql import ack as ack_sql
@@ -28,6 +28,7 @@ from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
+from mesh_storage.messaging.sql.purge import PURGE
 from mesh_storage.messaging.sql.settle import SEVERAL_RECEIVERS
 from mesh_storage.models import table_names
 from mesh_storage.models.base import Base
@@ -54,8 +55,7 @@ CHANGING = re.compile(
 ONE_SERVER = (
     *(
         enqueue_sql.ENQUEUE.single_server,
-        delete_sql.PURGE.single_server,
-        retention_sql.MESSAGES.single_server,
+        PURGE.single_server,
         heartbeat_sql.MARK_LOST.single_server,
     ),
     *(claim_sql.CLAIM_OF_SEVERAL, ack_sql.ACK[SEVERAL_RECEIVERS], settle_sql.EXTEND_UNLOCKED[SEVERAL_RECEIVERS]),

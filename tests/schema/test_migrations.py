@@ -131,8 +131,10 @@ def test_schema_follows_naming_convention_and_has_no_redundant_indexes(mesh_stor
     )
     indexes = rows(
         mesh_storage_url,
-        "SELECT indrelid, indexrelid::regclass::text, concat(indkey, ' '), indcollation::text, indisvalid "
-        "FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid WHERE relnamespace = 'public'::regnamespace",
+        # A hash index repeats the column of a B-tree on purpose, so only indexes of one kind are compared.
+        "SELECT ARRAY[indrelid, relam], indexrelid::regclass::text, concat(indkey, ' '), indcollation::text, "
+        "indisvalid FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid "
+        "WHERE relnamespace = 'public'::regnamespace",
     )
     assert all(valid for *_, valid in indexes)
     assert not [

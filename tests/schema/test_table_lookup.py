@@ -77,6 +77,8 @@ def test_fresh_schema_matches_models_except_for_known_objects(mesh_storage_url: 
         "nodes_created_node_id_idx",
         "mesh_deliveries_open_idx",
         "mesh_deliveries_open_of_one_idx",
+        "mesh_deliveries_results_idx",
+        "mesh_outcomes_results_idx",
     }
 
 

@@ -165,7 +165,8 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "nodes.add": (lambda uow: uow.nodes.add(node(4)), ONE),
     "nodes.add_many": (lambda uow: uow.nodes.add_many(map(node, range(4, 400))), ONE),
     "nodes.get_by_name": (lambda uow: uow.nodes.get_by_name("node-1"), ONE),
-    "nodes.page of a part of a name": (lambda uow: uow.nodes.page(name_contains="-", order_by="name"), ONE),
+    # The second statement removes the library's planner settings.
+    "nodes.page of a part of a name": (lambda uow: uow.nodes.page(name_contains="-", order_by="name"), Cost(1, 2)),
     "nodes.page by last contact": (lambda uow: uow.nodes.page(order_by="last_seen"), ONE),
     "nodes.label": (lambda uow: uow.nodes.label(NODE, {"site": "ams"}), TWO),
     "nodes.update": (lambda uow: uow.nodes.update(uow.nodes.get(NODE)), TWO),
@@ -220,7 +221,7 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     "messages.send of a key": (lambda uow: uow.messages.send(message(4), key="k"), ONE),
     "messages.send to others": (lambda uow: uow.messages.send(message(4), key="k", receivers=["a", "b"]), ONE),
     "messages.send_many": (lambda uow: uow.messages.send_many(map(message, range(8, 400))), ONE),
-    "messages.send_many again": (lambda uow: uow.messages.send_many(map(message, range(4))), Cost(3, 3)),
+    "messages.send_many again": (lambda uow: uow.messages.send_many(map(message, range(4))), Cost(4, 4)),
     "messages.store": (lambda uow: uow.messages.store(message(4)), ONE),
     "messages.store again": (lambda uow: uow.messages.store(message(1)), Cost(2, 2)),
     "messages.store_many": (lambda uow: uow.messages.store_many(map(message, range(4, 400))), ONE),

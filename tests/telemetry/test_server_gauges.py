@@ -56,7 +56,7 @@ def queries(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     execute = DeadlineConnection.execute
 
     def counted(self: DeadlineConnection, query: Any, *args: Any, **kwargs: Any) -> Any:
-        if query == build_query():
+        if isinstance(query, bytes) and query.endswith(build_query()):
             seen.append(query)
         return execute(self, query, *args, **kwargs)
 

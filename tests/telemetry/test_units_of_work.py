@@ -67,10 +67,9 @@ def test_unit_of_work_telemetry_records_commit_rollback_or_unknown_outcome(
     with pytest.raises(ZeroDivisionError), measured.begin() as uow:
         raise ZeroDivisionError
     for commit, error in ((lose, UnavailableError), (interrupt, KeyboardInterrupt)):
-        with monkeypatch.context() as patch:
+        with monkeypatch.context() as patch, pytest.raises(error), measured.begin() as uow:
+            uow.state.put("d", b"v")
             patch.setattr(ServerConnection, "command", commit)
-            with pytest.raises(error), measured.begin() as uow:
-                uow.state.put("d", b"v")
     assert outcomes(recorder) == {
         ("committed", None): 2,
         ("rolled_back", None): 1,

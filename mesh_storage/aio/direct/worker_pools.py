@@ -16,6 +16,7 @@ from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, ConfigurationError, MeshStorageError
+from mesh_storage.postgres import index_plans
 from mesh_storage.postgres.connect.conninfo import worker_arguments
 from mesh_storage.postgres.connect.session_settings import as_options
 from mesh_storage.postgres.connect.target import Server
@@ -44,9 +45,8 @@ _PARAMETERS = {
     "lock_timeout": "100",
     # Each shard has its own statements, so they are planned only once, and as if the shard were large.
     "plan_cache_mode": "force_generic_plan",
-    "enable_seqscan": "off",
     "enable_bitmapscan": "off",
-    "jit": "off",
+    **dict.fromkeys(index_plans.DISABLED, "off"),
     "citus.enable_manual_changes_to_shards": "on",
 }
 

@@ -27,7 +27,7 @@ from sqlalchemy import Connection, Engine
 from mesh_storage.aio.concurrency import call_back, call_sqlalchemy
 from mesh_storage.aio.postgres.deadline_connection import ABORTED, ACTIVE, IDLE, AsyncDeadlineConnection
 from mesh_storage.aio.postgres.listener_events import AsyncListenerEvents
-from mesh_storage.postgres import sql_log
+from mesh_storage.postgres import index_plans, sql_log
 from mesh_storage.postgres.events.listeners import ListenerTracker
 from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.large_sends import are_large, sending_in_blocking_mode
@@ -46,6 +46,8 @@ _ROWS = ExecStatus.TUPLES_OK.value
 _DONE = ExecStatus.COMMAND_OK.value
 _MAX_LIFETIME_S = 1800
 """Connections are replaced at this age, so that a failover or an address change is eventually noticed."""
+_INSPECTION_LIFE_S = 60
+"""The time after which a connection looks for new application triggers, when it next prepares a statement."""
 _NAME = f"mesh_storage_{token_hex(4)}".encode()
 """A random prefix for prepared statement names.
 
@@ -85,6 +87,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         self.failed_on_reuse: psycopg.Error | None = None
         """The most recent error that occurred when an existing prepared statement was reused."""
         self._statements: dict[Statement, Prepared] = {}
+        self._commands: dict[bytes, bytes] = {}
+        """The names under which the commands in `index_plans.FREQUENT` are prepared."""
         self.is_withheld = False
         """Whether a listener kept the last statement from autocommitting, by raising or by beginning a transaction."""
         self.commit_sql = b"COMMIT"
@@ -122,14 +126,28 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         self._sync_encoding_and_zone()
         recorded = self._initial_settings
         self._initial_settings = [(query, values) for query, values in recorded if _SETS.search(str(query))]
-        # A function may also have changed the role, and losing that role would bypass row-level security.
-        if recorded and listeners.has_connect_listeners() and not self._is_pooled:
-            try:
+        if self._is_pooled:
+            self.index_plans = index_plans.IndexPlans(is_pooled=True)
+            return
+        try:
+            # A function may also have changed the role, and losing that role would bypass row-level security.
+            if recorded and listeners.has_connect_listeners():
                 role = await (await self.execute("SELECT current_setting('role')")).fetchone()
-            except BaseException:
-                await self.discard()
-                raise
-            self._initial_settings.append(("SELECT set_config('role', %s, false)", role))
+                self._initial_settings.append(("SELECT set_config('role', %s, false)", role))
+            self.index_plans = index_plans.IndexPlans()  # The SQL of the setup says nothing about later use.
+            await self._inspect()
+            for sql in self.index_plans.keep():
+                await self.command(sql)
+            self.index_plans.note_success()
+        except BaseException:
+            await self.discard()
+            raise
+
+    async def _inspect(self) -> None:
+        result = await self.command(index_plans.INSPECT)
+        row = [(result.get_value(0, column) or b"").decode(errors="replace") for column in range(result.nfields)]
+        self.index_plans.note_inspection(row, self.pgconn.backend_pid)
+        self.index_plans.inspect_at = now() + _INSPECTION_LIFE_S
 
     @property
     def sqlalchemy(self) -> Connection:
@@ -152,7 +170,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             and (CAN_CLOSE or self._prepared_count < MAX_PREPARED)
         )
 
-    async def run(  # noqa: C901 - function calls would slow down this hot path
+    async def run(  # noqa: C901, PLR0912 - function calls would slow down this hot path
         self,
         statement: Statement,
         parameters: Parameters | None,
@@ -177,30 +195,41 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 send = partial(self._run_announced, before)
                 self.is_withheld = True
                 return await call_sqlalchemy(self.events.execute, begin, listeners, statement, parameters, send)
-        if sql_log.logger.isEnabledFor(logging.DEBUG):
-            for sql in before:
-                sql_log.log_statement(sql)
-            sql_log.log_statement(statement.sql, may_contain_values=statement.is_callers)
         # The encoding or time zone may have changed since the last statement. The caller or a listener may have set
         # them, or a connection pooler may have switched to a different server session.
         if self.is_shared or self._is_pooled or self.events.has_set_state or is_announced:
             self._sync_encoding_and_zone()
         prepared = self._statements.get(statement)
+        plans = self.index_plans
         started = now()
         if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
+            if started >= plans.inspect_at and (statement.by_index or statement.modifications):
+                await self._inspect()
             prepared = self._new_prepared(statement)
         transformer = prepared.transformer
         values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
         name = prepared.names.get(transformer.types)
+        by_index = prepared.by_index
+        after: Sequence[bytes] = ()
+        if by_index is not None and (not by_index or not plans.in_session or plans.is_distributed):
+            is_idle = self.pgconn.transaction_status == IDLE
+            before, after = plans.surround(statement, before, by_index=by_index, is_idle=is_idle)
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
+            for sql in before:
+                sql_log.log_statement(sql)
+            sql_log.log_statement(statement.sql, may_contain_values=statement.is_callers)
+            for sql in after:
+                sql_log.log_statement(sql)
         if self.is_shared:
             async with self.lock:
-                result = await self._run_in_pipeline(prepared, values, before)
+                result = await self._run_in_pipeline(prepared, values, before, after)
         elif before or name is None or (LIBPQ_SPLITS_WRITES and are_large(values)):
-            result = await self._run_in_pipeline(prepared, values, before)
+            result = await self._run_in_pipeline(prepared, values, before, after)
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
             result = await self.answer()
-        prepared.took(now() - started)
+        if not by_index:
+            prepared.took(now() - started)
         self.affected = 0
         if is_announced:
             self._result = result
@@ -209,6 +238,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         if result.status == _DONE:
             self.affected = result.command_tuples or 0
             return []
+        if b"COMMIT" in after and self.pgconn.transaction_status == ABORTED:  # The caller expects autocommit mode.
+            await self.command(b"ROLLBACK")
         raise self._failure(statement, result, was_prepared=name is not None)
 
     def _failure(self, statement: Statement, result: PGresult, *, was_prepared: bool) -> psycopg.Error:
@@ -241,7 +272,9 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         results: list[list[Row]] = []
 
         async def execute(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
-            await self._cursor.executemany(statement.sql, parameter_sets, returning=True)
+            sql_log.log_statement(statement.sql)
+            # The cursor's own method would treat the statement as the application's, and remove the planner settings.
+            await psycopg.AsyncCursor[Row].executemany(self._cursor, statement.sql, parameter_sets, returning=True)
             results.append(await self._cursor.fetchall())
             while self._cursor.nextset():
                 results.append(await self._cursor.fetchall())
@@ -311,6 +344,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         # Before libpq 17, only single-row mode is available.
         chunk_size = size if capabilities.has_stream_chunked() else 1
         part: list[Row] = []
+        if query.by_index:
+            await self.command(index_plans.APPLY_LOCALLY)
         sql_log.log_statement(query.sql, may_contain_values=query.is_callers)
         stream = self._cursor.stream(query.sql, parameters, binary=query.binary, size=chunk_size)
         async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
@@ -325,6 +360,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 if self.pgconn.transaction_status == ACTIVE:
                     await self.cancel_statement()
                 raise
+        if query.by_index:
+            await self.command(index_plans.RESTORE_LOCALLY)
         if part:
             take(part)
 
@@ -338,6 +375,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     async def rollback(self) -> None:
         if self.pgconn.transaction_status != IDLE:
             sql_log.log_statement("ROLLBACK")
+            self.index_plans.note_rollback()
         await super().rollback()
 
     async def unshare(self, *, is_changed: bool) -> None:
@@ -347,6 +385,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             self.events.note_reset()
             try:
                 await self.command(_RESET)
+                self.index_plans.note_reset()
                 for query, parameters in self._initial_settings:
                     await self.execute(query, parameters)
             except psycopg.Error as error:
@@ -369,10 +408,13 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             self._outdated += prepared.names.values()
             prepared.names.clear()
         self._statements.clear()
+        self._outdated += self._commands.values()
+        self._commands.clear()
 
     def _new_prepared(self, statement: Statement) -> Prepared:
         """Create and cache the entry for a statement that is not prepared yet. If the cache is full, clear it first."""
         prepared = Prepared(statement, self._cursor, self._statements.get(statement))
+        prepared.by_index = self.index_plans.applies_to(statement)
         if self.search_path_changed or not statement.is_reused:
             prepared.is_reused = False
             return prepared
@@ -391,16 +433,19 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             self._conventions = conventions
             self.forget_prepared()
 
-    async def _run_in_pipeline(
-        self, prepared: Prepared, values: Sequence[Buffer | None], before: Sequence[bytes]
+    async def _run_in_pipeline(  # noqa: C901, PLR0912 - function calls would slow down this hot path
+        self, prepared: Prepared, values: Sequence[Buffer | None], before: Sequence[bytes], after: Sequence[bytes]
     ) -> PGresult:
-        """Pipeline the statement with the commands that must precede it, and return its result or the first error."""
+        """Pipeline the statement with the commands around it, and return its result or the first error."""
         pgconn = self.pgconn
         types = prepared.transformer.types
         formats = prepared.transformer.formats
         name = prepared.names.get(types)
         is_new = name is None
-        is_last = None
+        has_run = None
+        if index_plans.APPLY_LOCALLY in before and not self._commands and not self._is_pooled:
+            await self._prepare_commands()
+        earlier: list[PGresult] | None = [] if after else None
         pgconn.enter_pipeline_mode()
         try:
             if is_new:
@@ -408,7 +453,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 # first, so that this step is never skipped.
                 self._close_outdated()
             for sql in before:
-                pgconn.send_query_params(sql, None)
+                self._queue_command(sql)
             if name is None:
                 name = self._prepare(prepared, types)
             if LIBPQ_SPLITS_WRITES and are_large(values):
@@ -416,15 +461,18 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 await self._wait_for_send(sending_in_blocking_mode(pgconn, send))
             else:
                 pgconn.send_query_prepared(name, values, formats, prepared.format)
+            for sql in after:
+                self._queue_command(sql)
             pgconn.pipeline_sync()
             wait = self.wait if pgconn.flush() else self.wait_for_response
-            result, is_last = await wait(pipeline_result(pgconn))
+            result, skipped = await wait(pipeline_result(pgconn, earlier))
+            has_run = skipped <= len(after)
         finally:
             if is_new and name:
-                # The pipeline reached its last step, so the earlier step that prepared the statement succeeded.
-                if is_last:
+                # The pipeline reached the statement, so the earlier step that prepared it succeeded.
+                if has_run:
                     prepared.names[types] = name
-                elif is_last is None:  # After an interrupt, the server may or may not have prepared the statement.
+                elif has_run is None:  # After an interrupt, the server may or may not have prepared the statement.
                     self._outdated.append(name)
                 else:
                     self._prepared_count -= 1
@@ -432,7 +480,26 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 pgconn.exit_pipeline_mode()
             except psycopg.Error:  # The connection was lost, or the call was interrupted twice.
                 await self.close()
-        return result
+        if result.status not in (_ROWS, _DONE):
+            return result
+        if self.index_plans.in_session is None:
+            self.index_plans.note_success()
+        return earlier[-len(after)] if earlier else result
+
+    def _queue_command(self, sql: bytes) -> None:
+        if sql in self._commands:
+            self.pgconn.send_query_prepared(self._commands[sql], None)
+        else:
+            self.pgconn.send_query_params(sql, None)
+
+    async def _prepare_commands(self) -> None:
+        for sql in index_plans.FREQUENT:
+            name = _new_name()
+            self.pgconn.send_prepare(name, sql)
+            if (result := await self.answer()).status != _DONE:
+                raise self._error_of(result)
+            self._commands[sql] = name
+            self._prepared_count += 1
 
     def _close_outdated(self) -> None:
         while CAN_CLOSE and self._outdated:
@@ -444,7 +511,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
         """Send the request to prepare a statement, and return its name (empty for an unnamed statement)."""
         is_kept = prepared.is_reused and not self._is_pooled and self._prepared_count < MAX_PREPARED
-        name = b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers)) if is_kept else b""
+        name = _new_name() if is_kept else b""
         self._prepared_count += is_kept
         prepared.has_loaders = False  # The types of the result columns may have changed.
         self.pgconn.send_prepare(name, prepared.sql, types)
@@ -454,6 +521,10 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         # This warning has no specific SQLSTATE, so it is recognized by its source function (see PostgreSQL's
         # syncrep.c).
         self.unreplicated = self.unreplicated or diagnostic.source_function == "SyncRepWaitForLSN"
+
+
+def _new_name() -> bytes:
+    return b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers))
 
 
 def _begins(commands: Sequence[bytes]) -> bool:

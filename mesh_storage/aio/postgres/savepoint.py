@@ -55,6 +55,8 @@ async def _end(transaction: AsyncTransaction, event: str, name: bytes, sql: byte
     connection = transaction.connection
     if emit := getattr(connection.sqlalchemy.dispatch, event):
         await call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
+    if event == "rollback_savepoint":
+        connection.index_plans.note_rollback()
     await connection.command(sql)
 
 

@@ -224,13 +224,14 @@ class AsyncTransaction:
 
     async def fetch_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
         """Execute a write once per set of parameters, in a transaction without a session, and return each result."""
+        if len(parameter_sets) == 1 or statement.by_index:  # `run_each` does not apply the planner settings.
+            return [await self.fetch_all(statement, parameters) for parameters in parameter_sets]
         first = await self.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
-        if len(parameter_sets) == 1:
-            return [first]
         return [first, *await self.perform(self.connection.run_each, statement, parameter_sets[1:])]
 
     async def fetch_together(self, steps: list[Step]) -> list[list[Row]]:
         """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
+        # Only the connections to Citus workers get here, and they have the planner settings from the start.
         bound = None if self._emits_events else self.connection.bind_prepared(steps)
         if bound is None:
             self.require_transaction()
@@ -299,8 +300,9 @@ class AsyncTransaction:
 
     async def begin(self) -> None:
         """Send BEGIN now if needed, for operations that cannot be pipelined with it. Call this through `perform`."""
-        if statements := await self.begin_commands():
-            await self.connection.command(b"; ".join(statements))
+        if self.pool.pooler is not None:  # There, `begin_commands` sends BEGIN itself.
+            await self.connection.restore_planner()
+        await self.connection.restore_planner(b"; ".join(await self.begin_commands()))
 
     async def begin_commands(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
@@ -315,7 +317,7 @@ class AsyncTransaction:
             statements += await local_settings(connection, pooler)
         if pooler is None:
             return statements
-        await begin_through(pooler, connection, statements)
+        await begin_through(pooler, connection, (*statements, *connection.index_plans.keep_in_transaction()))
         return ()
 
     async def _begin_with_events(self) -> None:
@@ -324,6 +326,7 @@ class AsyncTransaction:
         if self._repeats_checkout and connection.pgconn.transaction_status == IDLE:
             await call_sqlalchemy(connection.events.check_out_again, await self._begin_sql())
         if connection.pgconn.transaction_status == IDLE:
+            await connection.restore_planner()
             begin = await self._begin_sql()
             await (connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,)))
         if not connection.sqlalchemy.in_transaction():

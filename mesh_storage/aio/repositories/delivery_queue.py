@@ -237,6 +237,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return one page of a message's outcomes, for up to `limit` (at most 10,000) receivers in name order.
 
+        Names are compared by code point, whatever the database's collation is.
         To cover all receivers, use `stream_results` or `count_results`. Cancelled deliveries and deliveries that were
         acknowledged without a result are not listed. The page is empty if the message was deleted.
         """

@@ -1,4 +1,4 @@
-"""Delete expired rows and rows past their retention period. `MeshStorage.maintain` calls this in batches."""
+"""Delete expired rows and rows past their retention period. `maintenance_run.py` repeats these steps."""
 
 from __future__ import annotations
 
@@ -9,76 +9,94 @@ from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.messaging.scan_hints import FIRST, MessagePosition, purge_progress
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
-from mesh_storage.postgres.statement import StatementVariants
+from mesh_storage.messaging.sql.purge import PURGE
+from mesh_storage.postgres.statement import Row
 from mesh_storage.raft import sql as raft_sql
 from mesh_storage.retention_sql import Maintained
 
 
 class AsyncMaintenance(AsyncDeliveryQueue):
-    """Deletes up to `retention_sql.STEP` rows of each kind in one unit of work."""
+    """The steps of retention. Each statement reads and deletes up to `retention_sql.STEP` rows of each kind."""
 
-    async def step(self, changes_older_than: timedelta, messages_older_than: timedelta | None) -> Maintained:
-        """Delete one batch of each kind of row, oldest first, and return the counts."""
-        # Clean up the Raft logs before any step opens a transaction, so that each deletion commits separately.
-        for log in (raft_sql.SEED, raft_sql.GROUPS):
-            while await self._transaction.execute(log.clean, {"limit": raft_sql.STEP}):
-                pass
+    async def remove_compacted(self) -> bool:
+        """Delete compacted Raft entries, and return whether more may remain."""
+        step = {"limit": raft_sql.STEP}
+        return any([await self._transaction.execute(log.clean, step) for log in (raft_sql.SEED, raft_sql.GROUPS)])
+
+    async def remove_outdated(self, changes_older_than: timedelta) -> Maintained:
+        """Delete expired entries and old changes."""
         parameters = {"limit": retention_sql.STEP, "older_than": changes_older_than}
         ((expired, changes, distributed),) = await self._transaction.fetch_all(retention_sql.OUTDATED, parameters)
         self._transaction.connection.is_distributed = distributed  # Cache this flag to save a query later.
-        step = {"limit": retention_sql.STEP}
-        variants = discard_sql.FIND_ABANDONED
-        find_abandoned = variants.distributed if distributed else variants.single_server
-        abandoned = await self._transaction.fetch_all(find_abandoned, step)
+        self._transaction.pool.is_distributed |= bool(distributed)  # The next step may use another connection.
+        return Maintained(expired, changes)
+
+    async def remove_abandoned(self, after: Row) -> Row | None:
+        """Delete orphaned dead letters after a (receiver, seq), and return where to continue, or None at the end."""
+        parameters = {"receiver": after[0], "seq": after[1], "limit": retention_sql.STEP}
+        rows = await self._transaction.fetch_all(await self._choose_variant(discard_sql.FIND_ABANDONED), parameters)
+        abandoned = [row[:3] for row in rows if row[-1]]
         if abandoned and not await self._may_hide_messages():
             await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
-        expired += await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED, step))
-        await self._forget_outcomes()
-        messages = 0
-        if messages_older_than is not None:
-            messages = await self.remove_messages(
-                retention_sql.MESSAGES, retention_sql.STEP, older_than=messages_older_than
-            )
-        return Maintained(expired, changes, messages)
+        return (rows[-1][0], rows[-1][3]) if len(rows) == retention_sql.STEP else None
+
+    async def remove_expired(self) -> tuple[int, bool]:
+        """Delete expired deliveries, and return their number and whether more may remain."""
+        found = await self._transaction.fetch_all(outcomes.EXPIRED, {"limit": retention_sql.STEP})
+        removed = await self._discard_expired(found)
+        return removed, removed > 0 and len(found) == retention_sql.STEP
+
+    async def remove_orphaned_results(self) -> bool:
+        """Delete results whose messages no longer exist, and return whether more may remain."""
+        ids = [row[0] for row in await self._transaction.fetch_all(await self._choose_variant(outcomes.SOME))]
+        if not ids:
+            return False
+        ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
+        gone = sorted({*ids} - {*stored})
+        if not gone or await self._may_hide_messages():
+            return False
+        parameters = {"id": gone, "before": now, "limit": retention_sql.STEP}
+        removed = await self._transaction.execute(await self._choose_variant(outcomes.FORGET), parameters)
+        return removed == retention_sql.STEP
+
+    async def fetch_cutoff(self, older_than: timedelta) -> int:
+        """Return the Unix time that lies `older_than` before the database's clock."""
+        return int(await self._fetch_value(retention_sql.CUTOFF, older_than=older_than))
+
+    async def remove_messages(
+        self, before: int, after: MessagePosition, limit: int
+    ) -> tuple[int, int, MessagePosition | None]:
+        """Run one step of `PURGE`. Return the numbers of messages deleted and tried, and the next position or None."""
+        parameters = {**after._asdict(), "before": before, "limit": limit, "step": retention_sql.STEP}
+        ((deleted, tried, *last),) = await self._transaction.fetch_all(await self._choose_variant(PURGE), parameters)
+        return deleted, tried, None if last[0] is None else MessagePosition(*last)
+
+    async def purge(self, before: int, limit: int) -> int:
+        """Delete up to `limit` old messages that no other transaction has locked, and return how many were deleted.
+
+        The scan resumes where the connection's previous call ended. At the end, it wraps around to that position.
+        """
+        progress = purge_progress(self._transaction.connection)
+        # Reset the purge progress on rollback, because a rollback restores the deleted messages.
+        self._transaction.undo_log.before.append(progress.forget)
+        start = after = progress.last
+        number = 0
+        while True:
+            remaining = limit - number
+            deleted, tried, last = await self.remove_messages(before, after, min(remaining, retention_sql.STEP))
+            number += deleted
+            if last is not None:
+                progress.note(last, after)
+                after = last
+                if deleted and tried == remaining:
+                    return number
+                continue
+            progress.forget()
+            if start == FIRST:
+                return number
+            before = min(before, start.timestamp + 1)
+            start = after = FIRST
 
     async def may_miss_rows(self) -> bool:
         """Query whether row-level security can hide expired or old rows from the current role."""
         return bool(await self._fetch_value(retention_sql.MAY_HIDE_ROWS))
-
-    async def remove_messages(self, statements: StatementVariants, limit: int, **parameters: object) -> int:
-        """Delete up to `limit` messages with one of the given purge statements, and return how many were deleted.
-
-        The scan resumes where the previous step ended, and restarts from the beginning when it finds no more messages.
-        Messages locked by other transactions are skipped.
-        """
-        statement = await self._choose_variant(statements)
-        progress = purge_progress(self._transaction.connection)
-        number = 0
-        # Reset the purge progress on rollback, because a rollback restores the deleted messages.
-        self._transaction.undo_log.before.append(progress.forget)
-        after = progress.last
-        from_the_beginning = after == FIRST
-        while True:
-            remaining = limit - number
-            parameters.update(after._asdict(), limit=remaining)
-            ((deleted, scanned, *last),) = await self._transaction.fetch_all(statement, parameters)
-            number += int(deleted)
-            if scanned == remaining:
-                progress.note(MessagePosition(*last), after)
-                after = MessagePosition(*last)
-                if deleted:
-                    return number
-                continue
-            progress.forget()
-            if from_the_beginning:
-                return number
-            after = FIRST
-            from_the_beginning = True
-
-    async def _forget_outcomes(self) -> None:
-        """Delete a batch of outcome rows whose messages no longer exist."""
-        sample = await self._choose_variant(outcomes.SOME)
-        if ids := [row[0] for row in await self._transaction.fetch_all(sample)]:
-            ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
-            if (gone := sorted({*ids} - {*stored})) and not await self._may_hide_messages():
-                await self._transaction.execute(outcomes.FORGET, {"id": gone, "before": now})

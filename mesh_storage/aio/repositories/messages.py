@@ -231,7 +231,10 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 return queued
             stored = await self._check_same(columns)
             unqueued = [(row[store_sql.TO_NODE], row[0]) for row in stored if not row[store_sql.QUEUED]]
-            again = await self._writer.send_many_stored(unqueued, positions, times) if unqueued else 0
+            again = 0
+            if unqueued:
+                self._transaction.connection.is_distributed = None  # `distribute` may have run since the last check.
+                again = await (await self._load_writer()).send_many_stored(unqueued, positions, times)
             queued += again
             if len(stored) == len(columns["id"]) and again == len(unqueued):
                 return queued
@@ -318,10 +321,14 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         deleted = 0
         # Another transaction may change a delivery before this call has locked it. The affected messages are tried
         # again in the next iteration.
-        for _ in range(3):
-            ((undelivered, settled, checked, *heads),) = await self._transaction.fetch_all(statement, {"id": checked})
+        for rounds_left in reversed(range(3)):
+            (row,) = await self._transaction.fetch_all(statement, {"id": checked})
+            undelivered, settled, checked, skipped, *heads = row
             await self._follow(heads)
-            deleted += int(undelivered) + (await self._delete(settled) if settled else 0)
+            with_deliveries = await self._delete(settled) if settled else 0
+            deleted += int(undelivered) + with_deliveries
+            if rounds_left:  # A concurrent update makes a DELETE skip a message once, but a policy does so every time.
+                checked += skipped + (settled if with_deliveries < len(settled) else [])
             if not checked:
                 return deleted
         raise self._transaction.fail(
@@ -333,10 +340,11 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
 
         `before` is a Unix time in seconds or an aware datetime, which is rounded down to a whole second.
         The oldest messages are deleted first. Messages that still have a delivery, even a dead one, are kept.
+        All results of a deleted message are deleted in the same transaction, and do not count toward `limit`.
         """
         before = validation.unix_time("before", before)
         limit = validation.integer("limit", limit, 1, MAX_ROWS)
-        return await AsyncMaintenance(self._transaction).remove_messages(delete_sql.PURGE, limit, before=before)
+        return await AsyncMaintenance(self._transaction).purge(before, limit)
 
     @property
     def _by_criteria(self) -> AsyncRuntimeReader[Message]:

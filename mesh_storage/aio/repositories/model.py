@@ -26,6 +26,7 @@ from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, MissingReferenceError, NotFoundError
 from mesh_storage.models.base import UNDONE, Base
 from mesh_storage.models.hidden_attributes import only_hidden_changed
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.allowlist import allowlist_of, allows_load
 from mesh_storage.orm.bulk_add import MIN_BATCH_SIZE, UniformBatch
 from mesh_storage.orm.column_codecs import is_sql
@@ -190,7 +191,9 @@ class AsyncModelRepository(Generic[M]):
         for key in whole:
             model.key(key)
         listing = Listing(model, [model.has_any_key(whole)], None, is_paged=False) if whole else None
-        entities = [] if listing is None else await self._list(listing, load, None, False, is_ordered=False)
+        entities = (
+            [] if listing is None else await self._list(listing, load, None, False, is_ordered=model.is_library_table)
+        )
         stored = {model.canonical_key([vars(entity)[name] for name in model.keys]): entity for entity in entities}
         wanted = dict(zip(given, map(model.canonical_key, whole), strict=True))
         found = {key: stored[canonical] for key, canonical in wanted.items() if canonical in stored}
@@ -424,7 +427,9 @@ class AsyncModelRepository(Generic[M]):
         whole = model.whole_key(key, more) if given is None else model.key_of(given)
         parameters = model.key(whole)
         try:
-            if (cascade is not False and validation.flag("cascade", cascade)) or self._needs_session(DELETES):
+            if (
+                cascade is not False and validation.flag("cascade", cascade) and self._may_cascade
+            ) or self._needs_session(DELETES):
                 existed = await self._delete_in_session(whole, parameters, cascade=cascade, given=given)
             else:
                 existed = bool(await self._transaction.execute(*model.delete.bound(parameters)))
@@ -577,8 +582,14 @@ class AsyncModelRepository(Generic[M]):
         entities = [*self._model.load(rows)]
         for relationship in related if entities else ():
             loader = Related(self._model, relationship)
-            loader.give(entities, await self._transaction.fetch_all(*loader.select(entities)))
+            query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
+            loader.give(entities, await self._transaction.fetch_all(*query))
         return entities
+
+    @property
+    def _may_cascade(self) -> bool:
+        """Whether a Session could do more for a deletion. The library's relationships leave it to the foreign keys."""
+        return self._transaction.session is not None or not LIBRARY_OBJECTS.issuperset(self._model.mapper.attrs)
 
     @property
     def _needs_keys(self) -> bool:

@@ -7,8 +7,6 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import Any
 
-import sqlalchemy as sa
-
 from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
 from mesh_storage.changefeed.types import AGGREGATES
@@ -18,15 +16,14 @@ from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
-from mesh_storage.nodes.first_load import DEFER_AUTOVACUUM, MANY_NODES, SHOULD_DEFER_AUTOVACUUM
 from mesh_storage.nodes.selectors import Selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
+from mesh_storage.orm.listeners import READS
 from mesh_storage.orm.model_info import ForUpdate, ModelInfo, model_of
-from mesh_storage.orm.write_sql import Sent
 from mesh_storage.orm.write_values import preparer_of
-from mesh_storage.postgres.statement import IDENTITIES, Row
+from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import reads
@@ -127,13 +124,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         node.mesh_labels = merged
         return await self.update(node)
 
-    async def _insert(
-        self, rows: builtins.list[Sent], *, skip_existing: bool = False, by: Names = ()
-    ) -> builtins.list[Row]:
-        is_bulk_load = len(rows) >= MANY_NODES and self._transaction.needs_begin
-        if is_bulk_load and await self._transaction.fetch_all(SHOULD_DEFER_AUTOVACUUM, {IDENTITIES: []}):
-            await self._transaction.execute(DEFER_AUTOVACUUM, {IDENTITIES: []})
-        return await super()._insert(rows, skip_existing=skip_existing, by=by)
+    def _build_listing(self, *arguments: Any, **options: Any) -> NodeListing[NodeT]:
+        return NodeListing(self._model, *arguments, is_distributed=self._transaction.pool.is_distributed, **options)
 
     async def _put_key(
         self, attribute_dicts: Sequence[Mapping[str, Any]], by: Iterable[Any] | None
@@ -151,7 +143,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         # No constraint stops concurrent calls from inserting one name into different meshes, so lock the names.
         self._transaction.require_transaction()
         await self._transaction.fetch_all(*preparer.sql.lock_keys(names))
-        stored = await self.list(Node.name == sa.any_(sa.literal(names, sa.ARRAY(sa.Text))))
+        stored = await self.list(Node.name.in_(names), order_by="name")
         for name, count in Counter(node.name for node in stored).most_common(1):
             if count > 1:
                 raise ConflictError(f"more than one Node is named {name!r}; omit `by` to match by mesh and name")
@@ -177,17 +169,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
 
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id,
-            status,
-            region_id,
-            name_contains,
-            selector,
-            lost=lost,
-            is_paged=False,
+        listing = self._build_listing(
+            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost, is_paged=False
         )
         return await self._list(listing, load, limit, for_update, offset=offset)
 
@@ -206,17 +189,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         for_update: ForUpdate = False,
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
-        listing = NodeListing(
-            self._model,
-            criteria,
-            order_by,
-            mesh_id,
-            status,
-            region_id,
-            name_contains,
-            selector,
-            lost=lost,
-            is_paged=False,
+        listing = self._build_listing(
+            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost, is_paged=False
         )
         return next(iter(await self._list(listing, load, 1, for_update)), None)
 
@@ -259,8 +233,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        listing = self._build_listing(
+            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
         )
         return await self._page(listing, load, after, limit)
 
@@ -279,8 +253,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         batch_size: int = 1000,
     ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        listing = self._build_listing(
+            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
         )
         return self._stream(listing, load, batch_size)
 
@@ -297,10 +271,12 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         order_by: NodeOrder | OrderBy = "id",
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        listing = NodeListing(
-            self._model, criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
+        listing = self._build_listing(
+            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
         )
-        return await super().count(*listing.criteria)
+        if self._needs_session(READS):
+            return await super().count(*listing.criteria)
+        return int((await self._transaction.fetch_all(*listing.count()))[0][0])
 
     @reads
     async def exists(self, *criteria: Criterion, selector: Selector | None = None, lost: bool | None = None) -> bool:
@@ -323,10 +299,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         If states are stored under both the node's id and its name, the more recently updated state is used. A state
         that is stored under a name is ignored while several nodes have that name.
         """
-        selected = with_states(self._model)
-        listing = NodeListing(
-            self._model, criteria, None, mesh_id=mesh_id, selector=selector, lost=lost, selected=selected
-        )
+        selected = with_states(self._model, is_distributed=self._transaction.pool.is_distributed)
+        listing = self._build_listing(criteria, None, mesh_id=mesh_id, selector=selector, lost=lost, selected=selected)
         return self._with_states(listing, validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
     async def _with_states(

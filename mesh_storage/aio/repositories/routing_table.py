@@ -15,12 +15,10 @@ from mesh_storage.tables.sql import values_by_key
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
 # This lock serializes concurrent replacements, which would otherwise interleave. It does not block readers.
 _LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
-# The statement uses NOT EXISTS instead of NOT IN. With NOT IN, PostgreSQL would scan all keys for each row whenever the
-# keys do not fit in an in-memory hash table. The parameter must not be named `:key`, because the library's session
-# would mistake it for the primary keys of the deleted rows.
+# The planner expects few elements in the array, so it always puts them in a hash table. The parameter must not be named
+# `:key`, because the library's session would mistake it for the primary keys of the deleted rows.
 _DELETE_OTHERS = Statement(
-    "DELETE FROM mesh_routing_table WHERE NOT EXISTS (SELECT FROM unnest(:kept) AS kept WHERE kept = destination)",
-    kept="text[]",
+    "DELETE FROM mesh_routing_table WHERE destination NOT IN (SELECT unnest(:kept))", kept="text[]"
 )
 # Routes are compared as text, because 1 and 1.0 are equal in jsonb.
 _PUT_CHANGED = ROUTING_TABLE.of_many(

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from mesh_storage.messaging.sql.common import LANES_ARE_LOCKED, statement
+from mesh_storage.messaging.sql.common import (
+    LANES_ARE_LOCKED,
+    lock_lanes,
+    statement,
+)
 from mesh_storage.messaging.sql.outcomes import insert_outcomes
 from mesh_storage.messaging.sql.settle import IS_HELD, SET_ATTEMPTS, is_of_lease, lease_rows, match_one
 from mesh_storage.postgres.statement import Statement
@@ -42,24 +46,8 @@ def _lock_lanes(*, several: bool) -> str:
 
     It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
     """
-    leases = lease_rows(several=several)
-    condition = f"{is_of_lease(several=several)} AND {IS_HELD}"
-    lanes = f"""
-        SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver
-        AND key = ANY(ARRAY(SELECT d.key FROM mesh_deliveries AS d, {leases} WHERE {condition}))
-        ORDER BY key COLLATE "C" FOR UPDATE
-    """
-    if several:
-        lanes = f"""
-            SELECT locked.key FROM (
-                SELECT d.receiver, d.key FROM mesh_deliveries AS d, {leases} WHERE {condition} AND d.key IS NOT NULL
-                GROUP BY d.receiver, d.key ORDER BY d.receiver COLLATE "C", d.key COLLATE "C"
-            ) AS held CROSS JOIN LATERAL (
-                SELECT key FROM mesh_delivery_lanes AS lane
-                WHERE lane.receiver = held.receiver AND lane.key = held.key FOR UPDATE
-            ) AS locked
-        """
-    return lanes
+    held = f"mesh_deliveries AS d, {lease_rows(several=several)} WHERE {is_of_lease(several=several)} AND {IS_HELD}"
+    return lock_lanes(held, several=several)
 
 
 ACK = {

@@ -14,7 +14,12 @@ from mesh_storage.messaging.sql.claim import (
     message_exists,
     read_delivery,
 )
-from mesh_storage.messaging.sql.common import GIVEN_IDS, LOCK_IN_ORDER, not_by_index, statement, unindexed
+from mesh_storage.messaging.sql.common import (
+    find_message,
+    is_delivery,
+    is_listed,
+    statement,
+)
 from mesh_storage.messaging.types import Backlog, Delivery, State
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Row, Statement
@@ -30,53 +35,51 @@ statement under the key False.
 """
 
 _WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
-_JOIN = "LEFT JOIN mesh_messages AS m ON m.to_node = {} AND m.id = d.message_id"
-_JOINED = _JOIN.format(unindexed("d.receiver"))
-# Citus sends a statement to one shard only if each table is filtered by the parameter itself.
-_JOINED_OF_ONE = _JOIN.format(unindexed("CAST(:receiver AS text)"))
+# A listing for all receivers does not join the messages, because Citus cannot look them up for the rows of a subquery.
+_NO_MESSAGE = ", ".join(["NULL"] * len(MESSAGES.names))
+_JOINED = f"LEFT JOIN LATERAL ({find_message(MESSAGE_COLUMNS, 'd.message_id', ':receiver')}) AS m ON true"
 _IS_DUE = "d.available_at <= statement_timestamp()"
-_QUEUED, _LEASED, _WAITING, _DEAD = (
-    f"{STATE_OF_LISTS} = '{state}'" for state in ("queued", "leased", "waiting", "dead")
-)
-_STORED: dict[State | None, tuple[str, ...]] = {
-    None: (_QUEUED, _LEASED, _WAITING, _DEAD),
-    "due": (f"{_QUEUED} AND {_IS_DUE}", f"{_LEASED} AND {_IS_DUE}"),
-    "delayed": (f"{_QUEUED} AND NOT {_IS_DUE}",),
-    "leased": (f"{_LEASED} AND NOT {_IS_DUE}",),
-    "waiting": (_WAITING,),
-    "dead": (_DEAD,),
+_STORED: dict[State | None, tuple[tuple[str, ...], str]] = {
+    None: (("'queued'", "'leased'", "'waiting'", "'dead'"), "true"),
+    "due": (("'queued'", "'leased'"), _IS_DUE),
+    "delayed": (("'queued'",), f"NOT {_IS_DUE}"),
+    "leased": (("'leased'",), f"NOT {_IS_DUE}"),
+    "waiting": (("'waiting'",), "true"),
+    "dead": (("'dead'",), "true"),
 }
-"""Maps each public delivery state to the SQL conditions that select deliveries in that state."""
+"""Maps each public delivery state to its stored states, and to a condition on the due time."""
 
 
-# Each branch of the UNION either reads rows in index order or is expected to return few rows. The conditions use
-# statement_timestamp(), because the planner cannot estimate row counts from its statistics with clock_timestamp(). A
-# listing for all receivers does not join the messages, because Citus cannot join a distributed table to a subquery with
-# a LIMIT.
-def _open(stored: tuple[str, ...], also: str, *, of_one: bool, newest_first: bool) -> Statement:
-    receiver = "d.receiver = :receiver AND " if of_one else ""
+def _open(state: State | None, also: str, *, of_one: bool, newest_first: bool) -> Statement:
+    stored_states, by_time = _STORED[state]
     comparison, order = _ORDER[newest_first]
     parts = " UNION ALL ".join(
         f"""(
-            SELECT d.* FROM mesh_deliveries AS d WHERE {receiver}d.{condition} AND d.seq {comparison} :seq
-            AND {HAS_EXPIRED} IS NOT TRUE {also}
-            ORDER BY d.seq {order} LIMIT :limit
+            SELECT d.* FROM mesh_deliveries AS d WHERE {is_listed(stored) if of_one else f"{STATE_OF_LISTS} = {stored}"}
+            AND {by_time} AND d.seq {comparison} :seq AND {HAS_EXPIRED} IS NOT TRUE {also}
+            ORDER BY {f"d.receiver {order}, " * of_one}d.seq {order} LIMIT :limit
         )"""
-        for condition in stored
+        for stored in stored_states
     )
-    messages = f"{MESSAGE_COLUMNS}, {_IS_DUE} FROM ({parts}) AS d {_JOINED_OF_ONE}"
-    without_messages = f"{', '.join(['NULL'] * len(MESSAGES.names))}, {_IS_DUE} FROM ({parts}) AS d"
-    return statement(
-        f"SELECT {DELIVERY_COLUMNS}, {messages if of_one else without_messages} ORDER BY d.seq {order} LIMIT :limit"
+    page = statement(
+        f"""
+        SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS if of_one else _NO_MESSAGE}, {_IS_DUE}
+        FROM (SELECT * FROM ({parts}) AS d ORDER BY d.seq {order} LIMIT :limit) AS d {_JOINED * of_one}
+        ORDER BY d.seq {order}
+        """
     )
+    # No index has the due or the delayed deliveries in send order. Only statistics can tell whether they are few enough
+    # to sort, or common enough to find among the others.
+    page.by_index = of_one or state not in ("due", "delayed")
+    return page
 
 
 _ORDER = {False: (">", "ASC"), True: ("<", "DESC")}
 _OPEN = {
     (state, of_one, newest_first): {
-        skips: _open(stored, also, of_one=of_one, newest_first=newest_first) for skips, also in _WITH_MESSAGE.items()
+        skips: _open(state, also, of_one=of_one, newest_first=newest_first) for skips, also in _WITH_MESSAGE.items()
     }
-    for state, stored in _STORED.items()
+    for state in _STORED
     for of_one in (False, True)
     for newest_first in (False, True)
 }
@@ -95,34 +98,44 @@ def _redrive(condition: str) -> Statement:
     return statement(
         f"""
         WITH dead AS MATERIALIZED (
-            SELECT message_id, {CLOCK_TIMESTAMP} AS moment FROM mesh_deliveries
-            WHERE receiver = :receiver AND {condition} {LOCK_IN_ORDER}
+            SELECT locked.*, {CLOCK_TIMESTAMP} AS moment FROM (
+                SELECT * FROM (SELECT message_id FROM mesh_deliveries WHERE receiver = :receiver AND {condition}) AS d
+                ORDER BY message_id COLLATE "C"
+            ) AS found CROSS JOIN LATERAL (
+                SELECT message_id FROM mesh_deliveries AS d
+                WHERE {is_delivery("found", "state = 'dead'", several=False)} FOR UPDATE
+            ) AS locked
         ), redriven AS (
-            UPDATE mesh_deliveries
-            SET state = 'queued', attempts = 0, reason = NULL, dead_at = NULL,
-                available_at = (SELECT moment FROM dead LIMIT 1)
-            WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM dead)) RETURNING 1
+            UPDATE mesh_deliveries AS d
+            SET state = 'queued', attempts = 0, reason = NULL, dead_at = NULL, available_at = dead.moment
+            FROM dead WHERE {is_delivery("dead", several=False)} RETURNING 1
         )
         SELECT count(*) FROM redriven
         """
     )
 
 
-REDRIVE_ALL = _redrive("state = 'dead'")
-REDRIVE = _redrive(f"""{not_by_index("state = 'dead'")} AND message_id IN {GIVEN_IDS}""")
+REDRIVE_ALL = _redrive("state = 'dead' ORDER BY seq")
+REDRIVE = _redrive("message_id = ANY(:id)")
 
 
-def _dead(join: str, rest: str) -> Listed:
-    select = f"SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS} FROM mesh_deliveries AS d {join} WHERE d.state = 'dead'"
+def _dead(message: str, join: str, rest: str) -> Listed:
+    select = f"SELECT {DELIVERY_COLUMNS}, {message} FROM mesh_deliveries AS d {join} WHERE d.state = 'dead'"
     return {skips: statement(f"{select} {also} AND {rest} LIMIT :limit") for skips, also in _WITH_MESSAGE.items()}
 
 
-DEAD = _dead(_JOINED_OF_ONE, "d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
-DEAD_OF_ALL = _dead(_JOINED, "(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq")
+DEAD = _dead(MESSAGE_COLUMNS, _JOINED, "d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
+DEAD_OF_ALL = _dead(_NO_MESSAGE, "", "(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq")
 
 
-def _backlog(whose: str) -> Statement:
-    condition = f"{whose} AND {HAS_EXPIRED} IS NOT TRUE"
+def _backlog(*, of_one: bool) -> Statement:
+    whose = "receiver = :receiver" if of_one else "true"
+    is_live = f"{HAS_EXPIRED} IS NOT TRUE"
+
+    def scan(predicate: str, order: str) -> str:
+        return f"(SELECT * FROM mesh_deliveries WHERE {whose} AND {predicate} {f'ORDER BY {order}' * of_one}) AS d"
+
+    keyed = scan("key IS NOT NULL", "key, seq")
     # The query has one CTE for each index that it reads. The current time comes from a CTE instead of a subquery,
     # because Citus does not push a subquery down to the workers if the query has aggregates. The CTE `freed` counts the
     # deliveries that are blocked only by an expired delivery. Those deliveries count as due, because the next claim
@@ -135,24 +148,23 @@ def _backlog(whose: str) -> Statement:
                 count(*) FILTER (WHERE state = 'leased' AND available_at > moment) AS leased,
                 count(*) FILTER (WHERE state = 'queued' AND available_at > moment) AS delayed,
                 min(available_at) FILTER (WHERE available_at <= moment) AS oldest
-            FROM mesh_deliveries, clock WHERE {condition} AND state IN ('queued', 'leased')
+            FROM {scan("state IN ('queued', 'leased')", "available_at")}, clock WHERE {is_live}
         ),
         waiting AS MATERIALIZED (
-            SELECT count(*) AS number FROM mesh_deliveries WHERE {condition} AND key IS NOT NULL AND state = 'waiting'
+            SELECT count(*) AS number FROM {keyed} WHERE {is_live} AND state = 'waiting'
         ),
         freed AS MATERIALIZED (
-            SELECT count(*) AS number, min(greatest(head.expires_at, next.due_at)) AS oldest
-            FROM mesh_deliveries AS head CROSS JOIN LATERAL (
+            SELECT count(*) AS number, min(greatest(d.expires_at, next.due_at)) AS oldest
+            FROM {keyed} CROSS JOIN LATERAL (
                 SELECT available_at AS due_at FROM mesh_deliveries
-                WHERE {condition} AND receiver = head.receiver AND key = head.key AND seq > head.seq
+                WHERE {whose} AND {is_live} AND receiver = d.receiver AND key = d.key AND seq > d.seq
                 ORDER BY seq LIMIT 1
             ) AS next
-            WHERE {whose} AND {HAS_EXPIRED} AND {not_by_index("state <> 'waiting' AND key IS NOT NULL")}
-            AND next.due_at <= statement_timestamp()
+            WHERE {HAS_EXPIRED} AND state <> 'waiting' AND next.due_at <= statement_timestamp()
         ),
-        dead AS MATERIALIZED (SELECT count(*) AS number FROM mesh_deliveries WHERE {whose} AND state = 'dead'),
+        dead AS MATERIALIZED (SELECT count(*) AS number FROM {scan("state = 'dead'", "seq")}),
         held AS MATERIALIZED (
-            SELECT seq, key FROM mesh_deliveries, clock WHERE {condition} AND key IS NOT NULL
+            SELECT seq, key FROM {keyed}, clock WHERE {is_live}
             AND (state = 'dead' OR state = 'queued' AND attempts > 0 AND available_at > moment)
             ORDER BY seq LIMIT 1000
         )
@@ -164,8 +176,8 @@ def _backlog(whose: str) -> Statement:
     )
 
 
-BACKLOG = _backlog("receiver = :receiver")
-BACKLOG_OF_ALL = _backlog("true")
+BACKLOG = _backlog(of_one=True)
+BACKLOG_OF_ALL = _backlog(of_one=False)
 
 
 def read_open(row: Row) -> Delivery:

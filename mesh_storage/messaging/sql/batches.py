@@ -1,15 +1,13 @@
 """SQL statements for the deliveries of a consumer's batch, each with a variant for one and for several receivers."""
 
-from mesh_storage.messaging.sql.common import not_by_index, statement
-from mesh_storage.messaging.sql.settle import is_of_lease, lease_rows
-from mesh_storage.tables.sql import CLOCK_TIMESTAMP
+from mesh_storage.messaging.sql.common import statement
+from mesh_storage.messaging.sql.settle import IS_HELD, is_of_lease, lease_rows
 
-_IS_HELD = not_by_index(f"d.state = 'leased' AND d.available_at > {CLOCK_TIMESTAMP}")
 COUNT_ATTEMPTS = {
     several: statement(
         f"""
         UPDATE mesh_deliveries AS d SET attempts = lease.attempts FROM {lease_rows("attempts", several=several)}
-        WHERE {is_of_lease(several=several)} AND {_IS_HELD} RETURNING d.message_id
+        WHERE {is_of_lease(several=several)} AND {IS_HELD} RETURNING d.message_id
         """
     )
     for several in (False, True)
@@ -19,7 +17,7 @@ HELD = {
     several: statement(
         f"""
         SELECT d.receiver, d.message_id, d.token FROM mesh_deliveries AS d, {lease_rows(several=several)}
-        WHERE {is_of_lease(several=several)} AND {_IS_HELD}
+        WHERE {is_of_lease(several=several)} AND {IS_HELD}
         """
     )
     for several in (False, True)

@@ -6,12 +6,18 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
-from mesh_storage.messaging.sql.common import expecting_one, not_by_index, statement, unindexed
+from mesh_storage.messaging.sql.common import (
+    find_message,
+    find_messages,
+    is_delivery,
+    statement,
+)
 from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.models import Message
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.models.inspection import columns_of
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.tables.index_access import as_filter
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, TableStatements
 
@@ -23,8 +29,8 @@ HAS_EXPIRED = """(
 delivery that never expires."""
 MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
 MESSAGES = TableStatements(Message)
-# In a distributed database, thousands of messages may have the same id. LIMIT 1 returns an arbitrary one of them.
-MESSAGES.select = Statement(f"SELECT {MESSAGES.columns} FROM mesh_messages WHERE id = :key LIMIT 1")
+MESSAGES.select = Statement(find_message(MESSAGE_COLUMNS, ":key"), key="text")
+MESSAGES.select_many = statement(find_messages(MESSAGE_COLUMNS, ids=":key"))
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID = DELIVERY.index("message_id")
 _STATE = DELIVERY.index("state")
@@ -40,10 +46,7 @@ _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
 
 def message_exists(delivery: str, *, several: bool) -> str:
     """Return the SQL condition that a delivery's message exists. `several` is False in a distributed database."""
-    in_shard = "" if several else "m.to_node = :receiver AND "
-    # OFFSET 0 stops the planner from turning the subquery into a join. The server then looks up each message
-    # individually instead of scanning all messages.
-    return f"EXISTS (SELECT FROM mesh_messages AS m WHERE {in_shard}m.id = {delivery}.message_id OFFSET 0)"
+    return f"(({find_message('true', f'{delivery}.message_id', None if several else ':receiver')}) IS NOT NULL)"
 
 
 def first_of_each(condition: str, order: str, *, several: bool) -> str:
@@ -57,9 +60,9 @@ def first_of_each(condition: str, order: str, *, several: bool) -> str:
     return first
 
 
-def _is_deliverable(*, several: bool) -> str:
-    """Return the condition that a row of `mesh_deliveries` has not expired and still has its message."""
-    return f"(expires_at <= statement_timestamp()) IS NOT TRUE AND {message_exists('mesh_deliveries', several=several)}"
+def _is_deliverable(delivery: str = "mesh_deliveries", *, several: bool) -> str:
+    """Return the condition that a delivery has not expired and still has its message."""
+    return f"(expires_at <= statement_timestamp()) IS NOT TRUE AND {message_exists(delivery, several=several)}"
 
 
 # A lease token is the current time in microseconds, or the previous token plus 1 if that is larger. A delivery's token
@@ -79,7 +82,7 @@ def _lease_due(condition: str, returning: str, *, counted: str = "1", is_exhaust
             available_at = CASE WHEN expires_at <= due.moment THEN available_at ELSE due.leased_until END,
             reason = CASE WHEN {is_exhausted} THEN {_EXHAUSTED_REASON} END,
             dead_at = CASE WHEN {is_exhausted} THEN due.moment END
-        FROM due WHERE {condition} AND d.message_id = due.message_id
+        FROM due WHERE {condition}
         RETURNING {DELIVERY_COLUMNS}, {returning}, due.due_at
     """
 
@@ -95,9 +98,9 @@ def _select_new_lease(clock: str, lease: str) -> str:
 # message's `to_node`, the message is fetched separately by `MESSAGES_OF`.
 def _claim(due: str, *, several: bool) -> Statement:
     """Return the statement that claims the deliveries locked by the CTE `due` and selects their messages."""
-    claimed_by, to_node = ("due.receiver", "d.receiver") if several else (":receiver", "CAST(:receiver AS text)")
+    message = find_message(MESSAGE_COLUMNS, "d.message_id", "d.receiver" if several else ":receiver")
     claimed = _lease_due(
-        f"d.receiver = {claimed_by}",
+        is_delivery("due", several=several),
         "d.expires_at <= due.moment AS has_expired, due.has_lapsed",
         counted="CASE WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted END",
         is_exhausted=_IS_EXHAUSTED,
@@ -106,7 +109,7 @@ def _claim(due: str, *, several: bool) -> Statement:
         f"""
         WITH {due}, claimed AS ({claimed})
         SELECT {DELIVERY_COLUMNS}, {_CLAIMED_MESSAGE}, d.has_expired, d.has_lapsed, d.due_at
-        FROM claimed AS d LEFT JOIN mesh_messages AS m ON m.to_node = {unindexed(to_node)} AND m.id = d.message_id
+        FROM claimed AS d LEFT JOIN LATERAL ({message}) AS m ON true
         ORDER BY d.due_at, d.seq
         """,
         planned_by_length=several,
@@ -171,7 +174,7 @@ def _claim_of_several(also: str = "") -> Statement:
             SELECT receiver, {_COLUMNS} FROM mesh_deliveries
             WHERE {_CLAIMABLE_OF_ALL} AND available_at <= (SELECT until FROM ahead)
             AND (available_at, seq) >= (:floor, 0)
-            AND {not_by_index("receiver = ANY (SELECT unnest(:receiver))")} {also}
+            AND {as_filter("receiver = ANY (SELECT unnest(:receiver))")} {also}
             ORDER BY available_at, seq LIMIT :limit FOR UPDATE SKIP LOCKED
         ), heads AS MATERIALIZED (
             SELECT name, head.available_at FROM unnest(:receiver) AS name CROSS JOIN LATERAL (
@@ -192,9 +195,7 @@ def _claim_of_several(also: str = "") -> Statement:
         ), far AS MATERIALIZED (
             SELECT locked.* FROM candidates CROSS JOIN LATERAL (
                 SELECT receiver, {_COLUMNS} FROM mesh_deliveries AS d
-                WHERE d.message_id = candidates.message_id AND d.receiver = candidates.receiver
-                AND {not_by_index(_DUE)}
-                FOR UPDATE SKIP LOCKED
+                WHERE {is_delivery("candidates", _DUE, several=True)} FOR UPDATE SKIP LOCKED
             ) AS locked LIMIT :limit
         ), due AS MATERIALIZED (
             SELECT *, {_NEW_LEASE} FROM (
@@ -223,7 +224,7 @@ def claim_each(*, on_shard: bool) -> Statement:
     whose rows then contain only its name. On a shard, a message id is unique only together with its receiver.
     """
     claimed = _lease_due(
-        f"due.is_plain AND d.receiver = due.receiver AND {expecting_one('due.seq', 0)}",
+        is_delivery("due", "due.is_plain", several=True),
         ", ".join(f"due.{column.name}" for column in MESSAGES.stored),
     )
     return statement(
@@ -243,8 +244,7 @@ def claim_each(*, on_shard: bool) -> Statement:
                 ORDER BY available_at, seq LIMIT wanted.count FOR UPDATE SKIP LOCKED
             ) AS first
             LEFT JOIN LATERAL (
-                SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m
-                WHERE id = first.message_id {"AND to_node = wanted.receiver" if on_shard else ""} OFFSET 0
+                {find_message(MESSAGE_COLUMNS, "first.message_id", "wanted.receiver" if on_shard else None)}
             ) AS m ON true
         ), claimed AS ({claimed})
         SELECT * FROM claimed UNION ALL SELECT receiver{", NULL" * _END} FROM due WHERE NOT is_plain
@@ -255,7 +255,7 @@ def claim_each(*, on_shard: bool) -> Statement:
 
 def _bury_exhausted(*, several: bool) -> Statement:
     is_due = f"{_CLAIMABLE} AND available_at <= statement_timestamp()"
-    receiver = "{}.receiver" if several else ":receiver"
+    is_spent = f"{is_due} AND attempts >= :max_attempts AND {_is_deliverable('d', several=several)}"
     return statement(
         f"""
         WITH ranked AS MATERIALIZED (
@@ -264,15 +264,12 @@ def _bury_exhausted(*, several: bool) -> Statement:
             FROM ({first_of_each(is_due, "available_at, seq", several=several)}) AS due
         ), spent AS MATERIALIZED (
             SELECT locked.*, {CLOCK_TIMESTAMP} AS moment FROM ranked CROSS JOIN LATERAL (
-                SELECT receiver, message_id, seq FROM mesh_deliveries
-                WHERE receiver = {receiver.format("ranked")} AND message_id = ranked.message_id
-                AND {not_by_index(f"{is_due} AND attempts >= :max_attempts")} AND {_is_deliverable(several=several)}
-                FOR UPDATE SKIP LOCKED
+                SELECT receiver, message_id FROM mesh_deliveries AS d
+                WHERE {is_delivery("ranked", is_spent, several=several)} FOR UPDATE SKIP LOCKED
             ) AS locked WHERE ranked.attempts >= :max_attempts AND ranked.claimable_before < :wanted
         )
         UPDATE mesh_deliveries AS d SET state = 'dead', reason = {_EXHAUSTED_REASON}, dead_at = spent.moment
-        FROM spent WHERE d.receiver = {receiver.format("spent")} AND d.message_id = spent.message_id
-        AND {expecting_one("spent.seq", 0)}
+        FROM spent WHERE {is_delivery("spent", several=several)}
         """,
     )
 
@@ -310,6 +307,7 @@ DUE_BY_RECEIVER = statement(
     planned_by_length=True,  # Citus queries only the workers that store these receivers.
 )
 """Selects the deliveries that have been due the longest and counts them per receiver, without locking any rows."""
+DUE_BY_RECEIVER.by_index = False  # Either index can be the better one, depending on the backlog of other receivers.
 BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)")
 """Returns the server time minus `seconds`. A claim that found no deliveries uses this query to compute when it started.
 """
@@ -318,7 +316,7 @@ DISTRIBUTED = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = 'mesh_messa
 MESSAGES_OF = statement(
     f"""
     WITH key (by_receiver) AS MATERIALIZED ({DISTRIBUTED})
-    SELECT key.by_receiver, {MESSAGE_COLUMNS} FROM mesh_messages AS m CROSS JOIN key WHERE m.id = ANY(:id)
+    SELECT key.by_receiver, m.* FROM ({find_messages(MESSAGE_COLUMNS)}) AS m CROSS JOIN key
     """,
 )
 """Selects messages by id, for deliveries whose message was not found by a join. The join misses a message if the

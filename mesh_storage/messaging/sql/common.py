@@ -1,14 +1,12 @@
-"""Helpers shared by the delivery statements: parameter types, and SQL expressions that steer the query planner.
-
-A future PostgreSQL version may optimize these expressions away. tests/repositories/test_query_plans.py would detect
-that.
-"""
+"""Helpers shared by the delivery statements: parameter types, and lookups by primary key."""
 
 from __future__ import annotations
 
 import re
 
+from mesh_storage.models.delivery_tables import HAS_LISTED_STATE, STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.tables.index_access import as_filter, in_shard, seek, seek_next
 
 _TYPES = {"token": "bigint", "next_token": "bigint", "floor": "timestamptz", "stored_at": "timestamptz"}
 _ELEMENTS = {
@@ -32,36 +30,55 @@ def statement(sql: str, *, planned_by_length: bool = False, **types: str) -> Sta
     return Statement(sql, planned_by_length=planned_by_length, **(_TYPES | arrays | types))
 
 
-def not_by_index(condition: str) -> str:
-    """Wrap a SQL condition so that the planner cannot use an index for it.
+def is_delivery(row: str, condition: str = "true", *, several: bool) -> str:
+    """Return the condition that `d` has the primary key in `row`, and meets `condition`.
 
-    The wrapper prevents, for example, a full scan of a partial index that matches the condition.
+    Unless the statement is for `several` receivers, the receiver is the parameter `:receiver`.
     """
-    return f"({condition}) IS TRUE"
+    receiver = _receiver_of(row, "message_id", several=several)
+    key = f"{seek('d.message_id', f'{row}.message_id')} AND d.receiver = {receiver}"
+    return f"{key} AND {as_filter(condition)}" + ("" if several else f" AND {in_shard('d.receiver')}")
 
 
-def unindexed(value: str) -> str:
-    """Return a text expression with a collation that prevents the comparison from using an index.
+def is_lane(row: str, *, several: bool) -> str:
+    """Return the condition that `lane` is the ordering group of `row`. `several` is as for `is_delivery`."""
+    key = f"{seek('lane.receiver', _receiver_of(row, 'key', several=several))} AND lane.key = {row}.key"
+    return key + ("" if several else f" AND {in_shard('lane.receiver')}")
 
-    The collation is "POSIX", an alias of "C". Columns of a database that was created by the legacy Go service may use
-    "C", but are unlikely to use "POSIX". Without this collation, a non-distributed database might use the index on the
-    receiver, and read all of a receiver's messages for each message lookup.
+
+def _receiver_of(row: str, column: str, *, several: bool) -> str:
+    # A value that did not depend on `row` would let the planner begin by searching the whole index for it.
+    return f"{row}.receiver" if several else f"CASE WHEN {row}.{column} IS NOT NULL THEN CAST(:receiver AS text) END"
+
+
+def is_listed(state: str, receiver: str = ":receiver") -> str:
+    """Return the condition for a receiver's deliveries in a stored state, which must be ordered by `receiver, seq`."""
+    return f"{STATE_OF_LISTS} = {state} AND {HAS_LISTED_STATE} AND {seek_next('receiver', receiver)}"
+
+
+def lock_lanes(deliveries: str, *, several: bool) -> str:
+    """Return the query that locks the ordering groups of the deliveries `d`, which a FROM and WHERE clause select."""
+    return f"""
+        SELECT locked.key FROM (
+            SELECT d.receiver, d.key FROM {deliveries} AND {as_filter("d.key IS NOT NULL")}
+            GROUP BY d.receiver, d.key ORDER BY d.receiver COLLATE "C", d.key COLLATE "C"
+        ) AS keyed CROSS JOIN LATERAL (
+            SELECT key FROM mesh_delivery_lanes AS lane WHERE {is_lane("keyed", several=several)} FOR UPDATE
+        ) AS locked
     """
-    return f'{value} COLLATE "POSIX"'
 
 
-def expecting_one(number: str, lowest: int) -> str:
-    """Return an always-true condition that makes the planner estimate one row for an unnested array.
-
-    The planner then uses an index lookup for each element. Without the condition, the planner might compare every
-    element with every row if the table was small until recently.
-    """
-    return f"{number} BETWEEN {lowest} AND {2**63 - 1}"
+def find_message(columns: str, message_id: str, to_node: str | None = None) -> str:
+    """Return the query for the message `m` with an id. In a distributed database, thousands may have the same id."""
+    of_node = "" if to_node is None else f"AND {in_shard('m.to_node', to_node)}"
+    return f"SELECT {columns} FROM mesh_messages AS m WHERE {seek('m.id', message_id)} {of_node} ORDER BY m.id LIMIT 1"
 
 
-GIVEN_IDS = f"""(
-    SELECT given.id FROM unnest(:id) WITH ORDINALITY AS given (id, number) WHERE {expecting_one("number", 1)}
-)"""
+def find_messages(columns: str, condition: str = "true", ids: str = ":id") -> str:
+    """Return the query for the messages `m` with the ids in an array."""
+    return f"SELECT {columns} FROM mesh_messages AS m WHERE m.id = ANY({ids}) AND {condition} ORDER BY m.id"
+
+
 LANES_ARE_LOCKED = "(SELECT count(*) FROM lanes) >= 0"
 """An always-true condition that forces the server to run the CTE `lanes` to completion first."""
 LOCK_IN_ORDER = 'ORDER BY receiver COLLATE "C", message_id COLLATE "C" FOR UPDATE'

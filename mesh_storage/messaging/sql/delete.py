@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
-from mesh_storage.messaging.sql.common import GIVEN_IDS, LANES_ARE_LOCKED, LOCK_IN_ORDER, not_by_index, statement
+from mesh_storage.messaging.sql.common import (
+    LANES_ARE_LOCKED,
+    LOCK_IN_ORDER,
+    find_messages,
+    is_delivery,
+    is_listed,
+    lock_lanes,
+    statement,
+)
 from mesh_storage.messaging.sql.enqueue import LOCK_LANES
-from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement, StatementVariants
+from mesh_storage.tables.index_access import as_filter
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 # This upsert is used to lock the matching rows of `mesh_delivery_lanes` until the commit. A row is missing only if
@@ -14,26 +22,25 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 # again when empty ordering groups are cleaned up.
 _LANES = LOCK_LANES.render_select(
     f"""
-    mesh_deliveries WHERE message_id IN {GIVEN_IDS} AND key IS NOT NULL
+    mesh_deliveries WHERE message_id = ANY(:id) AND {as_filter("key IS NOT NULL")}
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
     """,
     "receiver",
     "key",
 )
-_DELETE_OUTCOMES = "forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))"
 # Another transaction may queue a message after this statement has taken its snapshot. This statement cannot see the new
 # deliveries, so it must not delete that message. PostgreSQL rechecks the `queued` column after it locks the row, and
 # then skips the message.
-_DELETED = f"""
+_DELETED = """
     queued AS (
-        DELETE FROM mesh_messages WHERE id IN (SELECT id FROM old WHERE queued) AND queued RETURNING id
+        DELETE FROM mesh_messages WHERE ctid = ANY(ARRAY(SELECT place FROM old WHERE queued)) AND queued RETURNING id
     ),
     others AS (
         DELETE FROM mesh_messages
-        WHERE id IN (SELECT id FROM old WHERE NOT queued) AND NOT queued RETURNING id
+        WHERE ctid = ANY(ARRAY(SELECT place FROM old WHERE NOT queued)) AND NOT queued RETURNING id
     ),
     deleted AS (SELECT id FROM queued UNION ALL SELECT id FROM others),
-    {_DELETE_OUTCOMES}
+    forgotten AS (DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted)))
 """
 
 
@@ -46,26 +53,29 @@ def _build_delete(sql: str, condition: str = "true") -> StatementVariants:
 
     `sql` contains the statement's CTEs and final query. Both variants first lock the ordering groups
     (`mesh_delivery_lanes`) of the given messages. The single-server variant then locks the deliveries that match
-    `condition`. The distributed variant does not, because a statement cannot lock rows in several shards.
+    `condition`. The distributed variant does not, because a statement cannot lock rows in several shards. It also
+    identifies a message by its id, because a `ctid` is unique only within a shard.
     """
+    on_shards = sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED).replace("ctid", "id")
     deliveries = f"""
-        SELECT FROM mesh_deliveries WHERE {LANES_ARE_LOCKED} AND message_id IN {GIVEN_IDS} AND {condition}
+        SELECT FROM mesh_deliveries WHERE {LANES_ARE_LOCKED} AND message_id = ANY(:id) AND {condition}
         {LOCK_IN_ORDER}
     """
     return StatementVariants(
         single_server=statement(f"WITH lanes AS ({_LANES}), locks AS MATERIALIZED ({deliveries}), {sql}"),
-        distributed=statement(f"WITH lanes AS ({_LANES}), {sql.replace(_ARE_LOCKED, LANES_ARE_LOCKED)}"),
+        distributed=statement(f"WITH lanes AS ({_LANES}), {on_shards}"),
     )
 
 
+_FOUND = find_messages("ctid AS place, id, queued", _ARE_LOCKED)
 _HEADS = "array_agg(receiver), array_agg(key), array_agg(seq) FROM heads"
 DELETE = _build_delete(
     f"""
-    old AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE {_ARE_LOCKED} AND id IN {GIVEN_IDS}),
+    old AS MATERIALIZED ({_FOUND}),
     {_DELETED},
     cancelled AS (
         DELETE FROM mesh_deliveries
-        WHERE {_ARE_LOCKED} AND message_id IN (SELECT id FROM deleted)
+        WHERE {_ARE_LOCKED} AND message_id = ANY(ARRAY(SELECT id FROM deleted))
         RETURNING receiver, key, seq, state
     ),
     heads AS (
@@ -80,40 +90,43 @@ ordering groups."""
 
 
 _IS_UNLEASED = f"(state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP})"
-_CANCELLED_HEADS = "heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')"
 
 
-def _cancel(condition: str, *, held: bool) -> Statement:
+def _cancel(found: str, condition: str = "true", *, held: bool, several: bool = False) -> Statement:
+    """Return the statement that deletes the deliveries that the query `found` selects, if they meet `condition`."""
     # A locked delivery is being claimed or settled by another transaction, so it is treated as leased.
-    free = LOCK_IN_ORDER if held else f"AND {_IS_UNLEASED} FOR UPDATE SKIP LOCKED"
-    expired = f"SELECT FROM mesh_deliveries WHERE receiver = :receiver AND {condition} AND {not_by_index(HAS_EXPIRED)}"
+    is_free = f"{condition} AND {HAS_EXPIRED} IS NOT TRUE" + ("" if held else f" AND {_IS_UNLEASED}")
+    has_expired = f"EXISTS (SELECT FROM found WHERE {HAS_EXPIRED})" if held else "false"
     return statement(
         f"""
-        WITH lanes AS MATERIALIZED (
-            SELECT key FROM mesh_delivery_lanes WHERE receiver = :receiver AND key IN (
-                SELECT key FROM mesh_deliveries WHERE receiver = :receiver AND {condition} AND key IS NOT NULL
-            )
-            ORDER BY key COLLATE "C" FOR UPDATE
+        WITH found AS MATERIALIZED (
+            SELECT message_id, receiver, key, state, available_at, expires_at FROM ({found}) AS d
+            ORDER BY message_id COLLATE "C"
         ),
+        lanes AS MATERIALIZED ({lock_lanes(f"found AS d WHERE {condition}", several=several)}),
         free AS MATERIALIZED (
-            SELECT message_id FROM mesh_deliveries
-            WHERE {LANES_ARE_LOCKED} AND receiver = :receiver AND {condition} AND {HAS_EXPIRED} IS NOT TRUE {free}
+            SELECT locked.* FROM found CROSS JOIN LATERAL (
+                SELECT message_id, receiver FROM mesh_deliveries AS d
+                WHERE {is_delivery("found", is_free, several=several)} FOR UPDATE {"" if held else "SKIP LOCKED"}
+            ) AS locked WHERE {LANES_ARE_LOCKED} AND {condition}
         ),
         cancelled AS (
-            DELETE FROM mesh_deliveries
-            WHERE receiver = :receiver AND message_id = ANY(ARRAY(SELECT message_id FROM free))
-            RETURNING receiver, key, seq, state
+            DELETE FROM mesh_deliveries AS d USING free WHERE {is_delivery("free", several=several)}
+            RETURNING d.receiver, d.key, d.seq, d.state
         ),
-        {_CANCELLED_HEADS}
-        SELECT (SELECT count(*) FROM cancelled), {f"EXISTS ({expired})" if held else "false"}, {_HEADS}
+        heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
+        SELECT (SELECT count(*) FROM cancelled), {has_expired}, {_HEADS}
         """
     )
 
 
-# This condition matches every state. Listing the states lets the planner use the listing index.
-_IN_ANY_STATE = f"{STATE_OF_LISTS} IN ('queued', 'leased', 'waiting', 'dead')"
+_OF_RECEIVER = " UNION ALL ".join(
+    f"(SELECT * FROM mesh_deliveries WHERE {is_listed(state)} ORDER BY receiver, seq)"
+    for state in ("'queued'", "'leased'", "'waiting'", "'dead'")
+)
+_WITH_IDS = "SELECT * FROM mesh_deliveries WHERE message_id = ANY(:id) AND receiver = :receiver"
 CANCEL = {
-    (some, held): _cancel(f"message_id IN {GIVEN_IDS}" if some else _IN_ANY_STATE, held=held)
+    (some, held): _cancel(_WITH_IDS if some else _OF_RECEIVER, held=held)
     for some in (False, True)
     for held in (False, True)
 }
@@ -123,37 +136,11 @@ The dictionary key is a pair of flags. The first flag restricts the deletion to 
 deletes leased deliveries. Each statement returns the number of deleted deliveries, whether expired deliveries remain
 to be removed, and the deleted deliveries that were first in their ordering groups.
 """
-_IS_WITHDRAWN = f"""message_id = :message_id AND {not_by_index(f"state <> 'dead' AND {_IS_UNLEASED}")}"""
-WITHDRAW = statement(
-    f"""
-    WITH lanes AS MATERIALIZED (
-        SELECT FROM (
-            SELECT receiver, key FROM mesh_deliveries WHERE message_id = :message_id AND key IS NOT NULL
-            ORDER BY receiver COLLATE "C"
-        ) AS d CROSS JOIN LATERAL (
-            SELECT FROM mesh_delivery_lanes WHERE receiver = d.receiver AND key = d.key FOR UPDATE
-        ) AS locked
-    ),
-    free AS MATERIALIZED (
-        SELECT receiver FROM mesh_deliveries
-        WHERE {LANES_ARE_LOCKED} AND {_IS_WITHDRAWN} AND {HAS_EXPIRED} IS NOT TRUE FOR UPDATE SKIP LOCKED
-    ),
-    cancelled AS (
-        DELETE FROM mesh_deliveries
-        WHERE message_id = :message_id AND {not_by_index("receiver = ANY (SELECT unnest(ARRAY(TABLE free)))")}
-        RETURNING receiver, key, seq, state
-    ),
-    {_CANCELLED_HEADS}
-    SELECT (SELECT count(*) FROM cancelled), false, {_HEADS}
-    """
-)
-"""Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `CANCEL`.
-
-The planner expects few elements in an array, so it always looks up the receivers in a hash table. A join could take
-quadratic time, because the statistics do not know a new message.
-"""
-WITHDRAWN_RECEIVERS = statement(f"SELECT receiver FROM mesh_deliveries WHERE {_IS_WITHDRAWN}")
-WITHDRAW_FROM_ONE = _cancel(f"""message_id = :message_id AND {not_by_index("state <> 'dead'")}""", held=False)
+_OF_MESSAGE = "FROM mesh_deliveries WHERE message_id = :message_id"
+WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", "state <> 'dead'", held=False, several=True)
+"""Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `CANCEL`."""
+WITHDRAWN_RECEIVERS = statement(f"SELECT receiver {_OF_MESSAGE} AND state <> 'dead' AND {_IS_UNLEASED}")
+WITHDRAW_FROM_ONE = _cancel(f"SELECT * {_OF_MESSAGE} AND receiver = :receiver", "state <> 'dead'", held=False)
 """The variant of `WITHDRAW` for a distributed database, where a statement cannot lock rows in several shards."""
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"
 # The UPDATE changes no values, and only locks the dead-lettered or expired deliveries. It skips any delivery that
@@ -162,17 +149,17 @@ DELETE_UNDELIVERED = _build_delete(
     f"""
     dead AS (
         UPDATE mesh_deliveries SET state = state
-        WHERE {_ARE_LOCKED} AND message_id IN {GIVEN_IDS}
-        AND {not_by_index(_IS_DEAD_OR_EXPIRED)}
+        WHERE {_ARE_LOCKED} AND message_id = ANY(:id)
+        AND {as_filter(_IS_DEAD_OR_EXPIRED)}
         RETURNING message_id, receiver
     ),
     seen AS MATERIALIZED (
-        SELECT message_id, receiver, {not_by_index(_IS_DEAD_OR_EXPIRED)} AS is_over FROM mesh_deliveries
-        WHERE message_id IN {GIVEN_IDS}
+        SELECT message_id, receiver, {as_filter(_IS_DEAD_OR_EXPIRED)} AS is_over FROM mesh_deliveries
+        WHERE message_id = ANY(:id)
     ),
-    found AS MATERIALIZED (SELECT id, queued FROM mesh_messages WHERE {_ARE_LOCKED} AND id IN {GIVEN_IDS}),
+    found AS MATERIALIZED ({_FOUND}),
     old AS MATERIALIZED (
-        SELECT found.* FROM found LEFT JOIN seen ON seen.message_id = found.id WHERE seen.message_id IS NULL
+        SELECT * FROM found WHERE id NOT IN (SELECT unnest(ARRAY(SELECT DISTINCT message_id FROM seen)))
     ),
     {_DELETED},
     settled AS (
@@ -183,73 +170,15 @@ DELETE_UNDELIVERED = _build_delete(
     heads AS (SELECT receiver, key, 0 AS seq FROM lanes WHERE is_new)
     SELECT (SELECT count(*) FROM deleted),
         ARRAY(SELECT message_id FROM settled WHERE is_unchanged ORDER BY message_id),
-        ARRAY(SELECT message_id FROM settled WHERE NOT is_unchanged ORDER BY message_id), {_HEADS}
+        ARRAY(SELECT message_id FROM settled WHERE NOT is_unchanged ORDER BY message_id),
+        ARRAY(SELECT CAST(id AS text) FROM old EXCEPT SELECT id FROM deleted), {_HEADS}
     """,
-    not_by_index(_IS_DEAD_OR_EXPIRED),
+    as_filter(_IS_DEAD_OR_EXPIRED),
 )
-"""Deletes the messages that have no deliveries, and returns their count and two arrays of message ids.
+"""Deletes the messages that have no deliveries, and returns their count and three arrays of message ids.
 
 The first array lists the messages that have only dead-lettered or expired deliveries, which the statement has locked.
 The second array lists messages that must be checked again, because a concurrent transaction removed or redrove one of
-their dead-lettered or expired deliveries.
+their dead-lettered or expired deliveries. The third lists those that were skipped, for example because a concurrent
+update changed their `ctid`.
 """
-
-
-def purge(condition: str) -> StatementVariants:
-    """Return the single-server and distributed statements for deleting old messages without deliveries.
-
-    Each statement starts its scan after a given `(timestamp, id)`. The result has the number of messages deleted, the
-    number of messages found, and the `(timestamp, id)` of the last message found. A message that was queued after the
-    snapshot is not deleted, because PostgreSQL rechecks `queued` after it locks the row.
-    """
-    after_position = "(timestamp, id) > (:timestamp, :id)"
-    counts = """
-        SELECT (SELECT count(*) FROM deleted), (SELECT count(*) FROM old), last.timestamp, last.id
-        FROM (SELECT) AS always LEFT JOIN (
-            SELECT timestamp, id FROM old ORDER BY timestamp DESC, id DESC LIMIT 1
-        ) AS last ON true
-    """
-    # OFFSET 0 stops the planner from turning the subquery into a join. The server then looks up the deliveries of each
-    # message instead of scanning all deliveries.
-    one_server = f"""
-        WITH old AS MATERIALIZED (
-            SELECT id, timestamp, queued FROM mesh_messages AS m WHERE {condition} AND {after_position}
-            AND NOT EXISTS (SELECT FROM mesh_deliveries AS d WHERE d.message_id = m.id OFFSET 0)
-            ORDER BY timestamp, id LIMIT :limit
-        ),
-        free AS MATERIALIZED (
-            SELECT locked.id FROM old CROSS JOIN LATERAL (
-                SELECT m.id FROM mesh_messages AS m WHERE m.id = old.id AND m.queued = old.queued
-                FOR UPDATE SKIP LOCKED
-            ) AS locked
-        ),
-        deleted AS (DELETE FROM mesh_messages WHERE id = ANY(ARRAY(SELECT id FROM free)) RETURNING id),
-        {_DELETE_OUTCOMES}
-        {counts}
-    """
-    distributed = f"""
-        WITH old AS MATERIALIZED (
-            SELECT id, timestamp, to_node, queued FROM mesh_messages AS m WHERE {condition} AND {after_position}
-            AND NOT EXISTS (
-                SELECT FROM mesh_deliveries AS d WHERE d.receiver = m.to_node AND d.message_id = m.id OFFSET 0
-            )
-            ORDER BY timestamp, id LIMIT :limit
-        ),
-        deleted AS (
-            DELETE FROM mesh_messages AS m USING old
-            WHERE m.id = ANY(ARRAY(SELECT id FROM old))
-            AND m.to_node = old.to_node AND m.id = old.id AND m.queued = old.queued RETURNING m.id, m.to_node
-        ),
-        forgotten AS (
-            DELETE FROM mesh_outcomes WHERE message_id = ANY(ARRAY(SELECT id FROM deleted))
-            AND {not_by_index("(message_id, receiver) IN (SELECT id, to_node FROM deleted)")}
-        )
-        {counts}
-    """
-    return StatementVariants(
-        single_server=Statement(one_server, timestamp="bigint", id="text"),
-        distributed=Statement(distributed, timestamp="bigint", id="text"),
-    )
-
-
-PURGE = purge("timestamp < :before")

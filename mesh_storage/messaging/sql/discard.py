@@ -16,11 +16,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from mesh_storage.messaging.sql.claim import HAS_EXPIRED, first_of_each, message_exists
-from mesh_storage.messaging.sql.common import not_by_index, statement, unindexed
+from mesh_storage.messaging.sql.claim import HAS_EXPIRED, message_exists
+from mesh_storage.messaging.sql.common import (
+    is_delivery,
+    is_lane,
+    is_listed,
+    statement,
+)
 from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, lease_rows
-from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.postgres.statement import Statement, StatementVariants
+from mesh_storage.tables.index_access import as_filter
 
 
 def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:
@@ -33,47 +38,33 @@ def _discard(condition: str, *, several: bool) -> str:
     The statement locks the ordering group, the delivery, and the next delivery with the same ordering key.
     `settle.ADVANCE` unblocks that next delivery afterwards. Comparing `available_at` detects a delivery that was
     extended or sent again after the snapshot.
-
-    After a vacuum of an empty queue, the planner expects one row however large the table grows. All indexes and join
-    orders then seem equally cheap, and a join on the primary key may take quadratic time. Each delivery is therefore
-    found by a row comparison, which only the primary key supports, and from then on by its `ctid`.
     """
-
-    def receiver(alias: str) -> str:
-        return f"{alias}.receiver" if several else ":receiver"
-
-    in_shard = "" if several else f"AND d.receiver = {unindexed('CAST(:receiver AS text)')}"
-    lane = f"SELECT FROM mesh_delivery_lanes WHERE receiver = {receiver('found')} AND key = found.key"
+    lane = f"SELECT true FROM mesh_delivery_lanes AS lane WHERE {is_lane('found', several=several)}"
+    is_unchanged = "d.token = permitted.token AND d.available_at = permitted.available_at"
     return f"""
         WITH found AS MATERIALIZED (
-            SELECT d.place, d.receiver, d.token, d.key, d.seq, d.available_at
-            FROM {lease_rows(several=several)} CROSS JOIN LATERAL (
-                SELECT d.ctid AS place, message_id, receiver, token, key, seq, state, available_at, expires_at
-                FROM mesh_deliveries AS d
-                WHERE (d.message_id, d.receiver) >= (lease.message_id, {receiver("lease")})
-                AND d.message_id <= lease.message_id {in_shard} ORDER BY d.message_id, d.receiver LIMIT 1
-            ) AS d
-            WHERE {is_of_lease(several=several)} AND {not_by_index(condition)}
+            SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
+            FROM mesh_deliveries AS d, {lease_rows(several=several)}
+            WHERE {is_of_lease(several=several)} AND {as_filter(condition)}
         ), permitted AS MATERIALIZED (
-            SELECT * FROM found
-            WHERE key IS NULL OR EXISTS ({lane} FOR UPDATE SKIP LOCKED) OR NOT EXISTS ({lane} OFFSET 0)
+            SELECT * FROM found WHERE key IS NULL OR EXISTS ({lane} FOR UPDATE SKIP LOCKED) OR ({lane}) IS NULL
         ), free AS MATERIALIZED (
             SELECT permitted.* FROM permitted CROSS JOIN LATERAL (
-                SELECT d.seq FROM mesh_deliveries AS d WHERE d.ctid = permitted.place {in_shard}
-                AND {not_by_index("d.token = permitted.token AND d.available_at = permitted.available_at")}
-                FOR UPDATE SKIP LOCKED
+                SELECT d.seq FROM mesh_deliveries AS d
+                WHERE {is_delivery("permitted", is_unchanged, several=several)} FOR UPDATE SKIP LOCKED
             ) AS locked
         ), blocked AS MATERIALIZED (
             SELECT free.receiver, free.key FROM free CROSS JOIN LATERAL (
-                SELECT d.ctid AS place FROM mesh_deliveries AS d
-                WHERE d.receiver = {receiver("free")} AND d.key = free.key AND d.seq > free.seq ORDER BY d.seq LIMIT 1
+                SELECT d.message_id, d.receiver FROM mesh_deliveries AS d
+                WHERE d.receiver = {"free.receiver" if several else ":receiver"} AND d.key = free.key
+                AND d.seq > free.seq ORDER BY d.seq LIMIT 1
             ) AS successor
             WHERE NOT EXISTS (
-                SELECT FROM mesh_deliveries AS d WHERE d.ctid = successor.place {in_shard} FOR UPDATE SKIP LOCKED
+                SELECT FROM mesh_deliveries AS d
+                WHERE {is_delivery("successor", several=several)} FOR UPDATE SKIP LOCKED
             )
         )
-        DELETE FROM mesh_deliveries AS d USING free AS lease
-        WHERE d.ctid = lease.place {in_shard} AND {not_by_index("d.seq = lease.seq")}
+        DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {is_delivery("lease", several=several)}
         AND (lease.key IS NULL OR (lease.receiver, lease.key) NOT IN (SELECT receiver, key FROM blocked))
         RETURNING {REMOVED}
     """
@@ -92,7 +83,7 @@ def _release(*, several: bool) -> str:
         WITH lease AS MATERIALIZED (
             SELECT lease.* FROM {lease_rows("at", several=several)} CROSS JOIN LATERAL (
                 SELECT d.seq FROM mesh_deliveries AS d
-                WHERE {is_of_lease(several=several)} AND {not_by_index("d.state IN ('leased', 'dead')")}
+                WHERE {is_of_lease(several=several)} AND {as_filter("d.state IN ('leased', 'dead')")}
                 FOR UPDATE SKIP LOCKED
             ) AS locked
         )
@@ -103,11 +94,18 @@ def _release(*, several: bool) -> str:
 
 
 def _find_orphaned(*, several: bool) -> str:
-    is_unclaimed = f"{STATE_OF_LISTS} IN ('queued', 'leased', 'waiting') AND available_at <= statement_timestamp()"
+    states = "(VALUES ('leased'), ('queued'), ('waiting')) AS wanted (stored)"
+    receivers = "unnest(:receiver) AS name, " if several else ""
+    is_unclaimed = (
+        f"{is_listed('stored', 'name' if several else ':receiver')} AND available_at <= statement_timestamp()"
+    )
     return f"""
-        SELECT d.receiver, d.message_id, d.token
-        FROM ({first_of_each(is_unclaimed, f"{STATE_OF_LISTS}, seq", several=several)}) AS d
-        WHERE NOT {message_exists("d", several=several)}
+        SELECT d.receiver, d.message_id, d.token FROM (
+            SELECT first.* FROM {receivers}{states}, LATERAL (
+                SELECT receiver, message_id, token FROM mesh_deliveries WHERE {is_unclaimed}
+                ORDER BY receiver, seq LIMIT :limit
+            ) AS first LIMIT :limit
+        ) AS d WHERE NOT {message_exists("d", several=several)}
     """
 
 
@@ -123,19 +121,20 @@ FIND_ORPHANED = _both_forms(_find_orphaned)
 are examined."""
 
 
-def _find_abandoned(condition: str) -> Statement:
+def _find_abandoned(has_message: str) -> Statement:
     return statement(
         f"""
-        SELECT d.receiver, d.message_id, d.token FROM mesh_deliveries AS d
-        WHERE d.state = 'dead' AND d.key IS NOT NULL AND NOT EXISTS (SELECT FROM mesh_messages AS m WHERE {condition})
-        LIMIT :limit
+        SELECT d.receiver, d.message_id, d.token, d.seq, d.key IS NOT NULL AND NOT {has_message}
+        FROM mesh_deliveries AS d WHERE d.state = 'dead' AND (d.receiver, d.seq) > (:receiver, :seq)
+        ORDER BY d.receiver, d.seq LIMIT :limit
         """,
     )
 
 
 FIND_ABANDONED = StatementVariants(
-    # OFFSET 0 stops the planner from turning the subquery into a join, which could scan all messages.
-    single_server=_find_abandoned("m.id = d.message_id OFFSET 0"),
-    distributed=_find_abandoned("m.to_node = d.receiver AND m.id = d.message_id"),
+    single_server=_find_abandoned(message_exists("d", several=True)),
+    distributed=_find_abandoned(
+        "EXISTS (SELECT FROM mesh_messages AS m WHERE m.to_node = d.receiver AND m.id = d.message_id)"
+    ),
 )
-"""Selects orphaned, dead-lettered deliveries that block their ordering key."""
+"""Selects the next dead-lettered deliveries, and whether each is an orphan that blocks its ordering key."""

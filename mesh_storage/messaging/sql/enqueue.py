@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.sql.common import GIVEN_IDS, statement, unindexed
+from mesh_storage.messaging.sql.common import (
+    find_message,
+    find_messages,
+    statement,
+)
 from mesh_storage.messaging.sql.store import CHECKS, GIVEN_MESSAGES, STORED, insert_messages
 from mesh_storage.messaging.types import distinct_names
 from mesh_storage.postgres.statement import Statement, StatementVariants
+from mesh_storage.tables.index_access import as_filter, in_shard
 from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
@@ -102,7 +107,8 @@ True if the message has receivers other than its `to_node`.
 # already queued.
 _MARK_QUEUED = f"""
     UPDATE mesh_messages SET queued = true
-    WHERE to_node = {unindexed("CAST(:to_node AS text)")} AND id = :id AND NOT queued RETURNING {STORED}
+    WHERE ctid = ({find_message("ctid", ":id", ":to_node")}) AND {in_shard("to_node", ":to_node")} AND NOT queued
+    RETURNING {STORED}
 """
 QUEUE = {keyed: _send_one(_MARK_QUEUED, keyed=keyed) for keyed in (False, True)}
 """Queues a message that is already stored. Returns no row if the message has been queued before."""
@@ -116,15 +122,18 @@ SEND_MANY = _build_send(
     _COUNT,
 )
 """Stores and queues messages that have the same delay and expiry time, and counts the new ones."""
-# A process that started before `distribute` runs this statement on Citus, which would write the updated rows in binary
-# format and read them as text. An `aclitem` has no binary format, so that column makes Citus use text for both.
+# The positions are added by grouping, because the planner could join two lists of unknown lengths in quadratic time.
 QUEUE_MANY = _build_send(
     f"""
-    stored AS (
-        UPDATE mesh_messages AS m SET queued = true
-        FROM unnest(:id, :to_node, :position) AS input (id, to_node, position)
-        WHERE m.id IN {GIVEN_IDS} AND m.to_node = {unindexed("input.to_node")} AND m.id = input.id AND NOT m.queued
-        RETURNING m.id, m.to_node, input.position, CAST(NULL AS aclitem) AS as_text
+    found AS MATERIALIZED ({find_messages("ctid AS place")}), marked AS (
+        UPDATE mesh_messages SET queued = true WHERE ctid = ANY(ARRAY(SELECT place FROM found)) AND NOT queued
+        AND {as_filter("(id, to_node) IN (SELECT * FROM unnest(:id, :to_node))")}
+        RETURNING id, to_node
+    ), stored AS (
+        SELECT id, min(to_node) AS to_node, min(position) AS position FROM (
+            SELECT id, to_node, CAST(NULL AS bigint) AS position FROM marked
+            UNION ALL SELECT id, NULL, position FROM unnest(:id, :position) AS input (id, position)
+        ) AS either GROUP BY id HAVING count(to_node) > 0
     )
     """,
     "stored ORDER BY position",
@@ -186,19 +195,17 @@ def _enqueue(oldest: str, stored: str) -> Statement:
     return _build_send(ctes, "stored ORDER BY timestamp, id", _COUNT, delay="'0'", expires="NULL")
 
 
-_UNQUEUED = """
-    SELECT id, to_node FROM mesh_messages WHERE timestamp >= :since AND NOT queued ORDER BY timestamp, id LIMIT :limit
-"""
+_UNQUEUED = "FROM mesh_messages WHERE timestamp >= :since AND NOT queued ORDER BY timestamp, id LIMIT :limit"
 ENQUEUE = StatementVariants(
     single_server=_enqueue(
-        f"{_UNQUEUED} FOR UPDATE SKIP LOCKED",
+        f"SELECT ctid AS place {_UNQUEUED} FOR UPDATE SKIP LOCKED",
         """
-        UPDATE mesh_messages SET queued = true WHERE id = ANY(ARRAY(SELECT id FROM found))
+        UPDATE mesh_messages SET queued = true WHERE ctid = ANY(ARRAY(SELECT place FROM found))
         RETURNING id, to_node, timestamp
         """,
     ),
     distributed=_enqueue(
-        _UNQUEUED,
+        f"SELECT id, to_node {_UNQUEUED}",
         """
         UPDATE mesh_messages AS m SET queued = true FROM found
         WHERE m.id = ANY(ARRAY(SELECT id FROM found))

@@ -11,12 +11,16 @@ from functools import lru_cache
 from typing import Literal
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
-from mesh_storage.messaging.sql.common import not_by_index, statement
+from mesh_storage.messaging.sql.common import (
+    find_messages,
+    statement,
+)
 from mesh_storage.messaging.sql.settle import is_of_lease, lease_rows, unnest_rows
 from mesh_storage.messaging.types import Delivery, State
-from mesh_storage.models.delivery_tables import OUTCOMES
+from mesh_storage.models.delivery_tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
 from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.postgres.statement import Row, Statement, StatementVariants
+from mesh_storage.tables.index_access import as_filter
 from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
@@ -114,7 +118,7 @@ def _build_lookup(sql: str) -> dict[bool, Statement]:
 WRITABLE = _build_lookup(
     """
     SELECT {receiver}, lease.message_id, lease.token FROM {leases}
-    WHERE NOT EXISTS (SELECT FROM {outcome} OFFSET 0) OR EXISTS (SELECT FROM {outcome} FOR UPDATE SKIP LOCKED)
+    WHERE (SELECT token FROM {outcome}) IS NULL OR EXISTS (SELECT FROM {outcome} FOR UPDATE SKIP LOCKED)
     """
 )
 """Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
@@ -122,14 +126,15 @@ without waiting for a lock."""
 ANSWERED = _build_lookup(
     """
     SELECT {receiver}, lease.message_id, o.result = :result FROM {leases}
-    CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = 'done' OFFSET 0) AS o
+    CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = 'done' LIMIT 1) AS o
     """
 )
 """Selects the given deliveries that were already acknowledged with a result. Each row also reports whether the stored
 result equals `:result`."""
-_AFTER_RECEIVER = (
-    'message_id = :message_id AND receiver COLLATE "C" > :after ORDER BY receiver COLLATE "C" LIMIT :limit'
-)
+_AFTER_RECEIVER = f"""
+    {MESSAGE_OF_RESULTS} = :message_id AND {HAS_LISTED_MESSAGE} AND receiver COLLATE "C" > :after
+    ORDER BY receiver COLLATE "C" LIMIT :limit
+"""
 _OPEN_STATE = f"""CASE
     WHEN {HAS_EXPIRED} THEN 'expired' WHEN state IN ('dead', 'waiting') THEN state
     WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
@@ -179,7 +184,7 @@ EXPIRED_OF = {
     False: statement(_EXPIRED.format("AND receiver = :receiver")),
     # The array is wrapped in a subquery, so that the server builds a hash table of the receivers. With a plain array,
     # the server would compare each row with every array element.
-    True: statement(_EXPIRED.format(f"AND {not_by_index('receiver = ANY (SELECT unnest(:receiver))')}")),
+    True: statement(_EXPIRED.format(f"AND {as_filter('receiver = ANY (SELECT unnest(:receiver))')}")),
 }
 """Selects the expired deliveries of one receiver (False) or of several receivers (True)."""
 _SAMPLE = "mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ {} / greatest({}, 1))::real)"
@@ -193,10 +198,21 @@ SOME = StatementVariants(
 )
 """Selects message ids from a random sample of the outcomes: about 1 MiB, or 64 KiB of each shard. Scanning the whole
 table on every run would be slow."""
-FORGET = statement(
-    "DELETE FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < :before", before="timestamptz"
+_FORGOTTEN = "FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < CAST(:before AS timestamptz)"
+FORGET = StatementVariants(
+    single_server=statement(
+        f"DELETE FROM mesh_outcomes WHERE ctid = ANY(ARRAY(SELECT ctid {_FORGOTTEN} ORDER BY message_id LIMIT :limit))"
+        f" AND {as_filter('message_id = ANY(:id) AND settled_at < :before')}"
+    ),
+    distributed=statement(
+        f"""
+        WITH first AS MATERIALIZED (SELECT message_id, receiver {_FORGOTTEN} LIMIT :limit)
+        DELETE {_FORGOTTEN} AND {as_filter("(message_id, receiver) IN (SELECT * FROM first)")}
+        """
+    ),
 )
-STORED = statement("SELECT statement_timestamp(), ARRAY(SELECT id FROM mesh_messages WHERE id = ANY(:id))")
+"""Deletes up to `limit` outcomes of the given messages."""
+STORED = statement(f"SELECT statement_timestamp(), ARRAY({find_messages('id')})")
 """Selects the current time, and an array of the given message ids that exist in `mesh_messages`."""
 
 

@@ -11,9 +11,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias
 
-from mesh_storage.messaging.sql.common import expecting_one, not_by_index, statement
+from mesh_storage.messaging.sql.common import (
+    is_delivery,
+    is_lane,
+    statement,
+)
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.tables.index_access import as_filter
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 ByReceivers: TypeAlias = dict[bool, Statement]
@@ -24,7 +29,7 @@ SEVERAL_RECEIVERS = True
 _MIN_BACKOFF_S = 1
 _MAX_BACKOFF_S = 300
 """The initial and the maximum retry backoff, in seconds."""
-IS_HELD = f"""{not_by_index("d.state = 'leased'")} AND d.available_at > {CLOCK_TIMESTAMP}"""
+IS_HELD = as_filter(f"d.state = 'leased' AND d.available_at > {CLOCK_TIMESTAMP}")
 # A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
 # delivery with the same key. The new due time is computed in a SELECT, as Citus requires.
 _DELAY = f"""
@@ -46,10 +51,7 @@ def lease_rows(*more: str, several: bool = False) -> str:
 
 def is_of_lease(*, several: bool = False) -> str:
     """Return the condition that the delivery `d` matches the row `lease`, whether or not the lease has expired."""
-    return f"""
-        d.receiver = {"lease.receiver" if several else ":receiver"} AND d.message_id = lease.message_id
-        AND d.token = lease.token AND {expecting_one("lease.token", 0)}
-    """
+    return is_delivery("lease", "d.token = lease.token", several=several)
 
 
 def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
@@ -132,7 +134,7 @@ REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key E
 # error. Without the error, that transaction could leave an empty ordering group behind.
 def _advance(*, several: bool) -> Statement:
     names = ["receiver", "key", "seq"] if several else ["key", "seq"]
-    lane, following = ("lane.receiver", "following.receiver") if several else (":receiver", ":receiver")
+    receiver = "lane.receiver" if several else ":receiver"
     # The CTE `following` has a row for every ordering group, with a NULL `message_id` if the group is empty. The empty
     # groups could also be found by joining two CTEs. However, the planner expects only a few rows in each CTE, and
     # would choose a join that takes quadratic time.
@@ -142,17 +144,17 @@ def _advance(*, several: bool) -> Statement:
             SELECT lane.*, head.message_id, {CLOCK_TIMESTAMP} AS moment
             FROM {unnest_rows("lane", *names)} LEFT JOIN LATERAL (
                 SELECT d.message_id FROM mesh_deliveries AS d
-                WHERE d.receiver = {lane} AND d.key = lane.key AND d.seq > lane.seq ORDER BY d.seq LIMIT 1
-            ) AS head ON true WHERE {expecting_one("lane.seq", 0)}
+                WHERE d.receiver = {receiver} AND d.key = lane.key AND d.seq > lane.seq ORDER BY d.seq LIMIT 1
+            ) AS head ON true
         ), promoted AS (
             UPDATE mesh_deliveries AS d SET
                 state = CASE WHEN d.state = 'waiting' THEN 'queued' ELSE d.state END,
                 available_at = CASE WHEN d.state = 'waiting' THEN greatest(d.available_at, following.moment)
                     ELSE d.available_at END
-            FROM following WHERE d.receiver = {following} AND d.message_id = following.message_id
+            FROM following WHERE {is_delivery("following", "following.message_id IS NOT NULL", several=several)}
         )
-        DELETE FROM mesh_delivery_lanes AS emptied USING following
-        WHERE emptied.receiver = {following} AND emptied.key = following.key AND following.message_id IS NULL
+        DELETE FROM mesh_delivery_lanes AS lane USING following
+        WHERE {is_lane("following", several=several)} AND following.message_id IS NULL
         """,
     )
 

@@ -1,10 +1,13 @@
 """SQL statements for messages in a distributed database, each of which involves only the shards of its receivers."""
 
 from mesh_storage.messaging.sql.claim import MESSAGE_COLUMNS
-from mesh_storage.messaging.sql.common import statement
+from mesh_storage.messaging.sql.common import (
+    find_messages,
+    statement,
+)
 from mesh_storage.messaging.sql.enqueue import insert_deliveries
 from mesh_storage.messaging.sql.outcomes import insert_outcomes
-from mesh_storage.messaging.sql.store import SELECT_DIGEST, STORED, insert_messages
+from mesh_storage.messaging.sql.store import DIGEST_COLUMNS, STORED, insert_messages
 
 _CLOCK = "statement_timestamp()"  # Citus accepts no subquery in a VALUES list.
 
@@ -19,9 +22,7 @@ MARK_QUEUED = statement(
     planned_by_length=True,
 )
 # Citus excludes shards only if the planner sees the array. The result may pair any of the receivers with any id.
-_OF_RECEIVERS = "WHERE m.to_node = ANY(:to_node) AND m.id = ANY(:id)"
-SELECT_DIGESTS = statement(f"{SELECT_DIGEST} {_OF_RECEIVERS}", planned_by_length=True)
-MESSAGES_OF = statement(
-    f"SELECT true, {MESSAGE_COLUMNS} FROM mesh_messages AS m {_OF_RECEIVERS}", planned_by_length=True
-)
+_OF_RECEIVERS = "m.to_node = ANY(:to_node)"
+SELECT_DIGESTS = statement(find_messages(DIGEST_COLUMNS, _OF_RECEIVERS), planned_by_length=True)
+MESSAGES_OF = statement(find_messages(f"true, {MESSAGE_COLUMNS}", _OF_RECEIVERS), planned_by_length=True)
 """The variant of `claim.MESSAGES_OF` for given receivers."""

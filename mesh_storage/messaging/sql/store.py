@@ -10,12 +10,17 @@ from typing import Any
 
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.messaging.sql.claim import MESSAGE_COLUMNS, MESSAGES
-from mesh_storage.messaging.sql.common import GIVEN_IDS, statement
+from mesh_storage.messaging.sql.common import (
+    find_message,
+    find_messages,
+    statement,
+)
 from mesh_storage.models import Message
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.index_access import seek, seek_next
 from mesh_storage.tables.insert_template import InsertTemplate
 from mesh_storage.tables.sql import values_of
 
@@ -58,12 +63,12 @@ STORE_MANY = statement(f"WITH stored AS ({_INSERT_MANY}) SELECT count(*) FROM st
 because Citus reports the number of selected rows for an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
 # Comparing against a stored message needs only a digest of the content, which can be as large as 256 MiB.
-SELECT_DIGEST = _SELECT.replace("m.content", "sha256(m.content)")
+DIGEST_COLUMNS = MESSAGE_COLUMNS.replace("m.content", "sha256(m.content)")
 # The query also filters by receiver, because in a distributed database other receivers may have messages with the same
 # id.
-SELECT_STORED = Statement(f'{SELECT_DIGEST} WHERE to_node = :to_node COLLATE "POSIX" AND id = :id', to_node="text")
-SELECT_MANY = Statement(f"{SELECT_DIGEST} WHERE id IN {GIVEN_IDS}", id="text[]")
-CREATED_AT = Statement("SELECT created_at FROM mesh_messages WHERE id = :id LIMIT 1")
+SELECT_STORED = Statement(find_message(DIGEST_COLUMNS, ":id", ":to_node"), id="text")
+SELECT_MANY = statement(find_messages(DIGEST_COLUMNS))
+CREATED_AT = Statement(find_message("created_at", ":id"), id="text")
 """Returns one row if a message with the given id exists."""
 IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)
 """Selects only the ids of messages, for a `Listing`."""
@@ -79,8 +84,14 @@ PLACE = {by_receiver: itemgetter(*map(MESSAGES.names.index, order)) for by_recei
 class MessageListingStatements:
     """SQL statements that list messages, optionally filtered by sender, recipient or both."""
 
-    def __init__(self, *ends: str) -> None:
-        self._ends = "".join(f"{end} = :{end} AND " for end in ends)
+    def __init__(self, *ends: str, has_time_range: bool) -> None:
+        conditions = [seek(end, f":{end}") for end in ends[:1]]
+        self._leading = ends[:1] if has_time_range else ends
+        if len(ends) > 1:
+            # Only after a plain equality does the scan stop at the end of a time range. The planner is then free to
+            # read all of the sender's messages in that range.
+            conditions.append("to_node = :to_node" if has_time_range else seek_next("to_node", ":to_node"))
+        self._ends = "".join(f"{condition} AND " for condition in conditions)
         self.pages = {
             (by_receiver, newest_first, has_start): self._build_page(
                 order, newest_first=newest_first, has_start=has_start
@@ -91,26 +102,35 @@ class MessageListingStatements:
         """The statements that fetch one page, in a dictionary keyed by three flags. The first flag adds the receiver to
         the sort key. The second flag lists the newest messages first. The third flag starts the page after a given sort
         key, and is always set when the oldest messages come first."""
-        self.count = self._within("SELECT count(*) FROM mesh_messages", "(timestamp, id) > (:time, :id)")
+        counted = self._within("SELECT id FROM mesh_messages", "(timestamp, id) > (:time, :id)", _ORDER[False])
+        is_filtered = ends or has_time_range
+        self.count = _build_listing(f"SELECT count(*) FROM ({counted}) AS counted") if is_filtered else MESSAGES.count
 
     def _build_page(self, order: tuple[str, ...], *, newest_first: bool, has_start: bool) -> Statement:
         sort_key = ", ".join(order)
         start = ", ".join(f":{name}" for name in START[: len(order)])
         if not newest_first:
-            return self._within(_SELECT, f"({sort_key}) > ({start})", f"ORDER BY {sort_key} LIMIT :limit")
-        condition = f"({sort_key}) < ({start}) AND " * has_start + "timestamp >= :first"
-        return self._within(_SELECT, condition, f"ORDER BY {' DESC, '.join(order)} DESC LIMIT :limit")
+            rows = self._within(_SELECT, f"({sort_key}) > ({start})", order)
+        else:
+            condition = f"({sort_key}) < ({start}) AND " * has_start + "timestamp >= :first"
+            rows = self._within(_SELECT, condition, order, " DESC")
+        page = _build_listing(f"{rows} LIMIT :limit")
+        page.by_index = "to_node" not in order  # No index ends with the receiver, so that order needs a sort.
+        return page
 
-    def _within(self, select: str, condition: str, order: str = "") -> Statement:
-        sql = f"{select} WHERE {self._ends}{condition} AND timestamp <= :last {order}"
-        return Statement(sql, time="bigint", first="bigint", last="bigint", limit="integer")
+    def _within(self, select: str, condition: str, order: tuple[str, ...], direction: str = "") -> str:
+        terms = ", ".join(name + direction for name in (*self._leading, *order))
+        return f"{select} WHERE {self._ends}{condition} AND timestamp <= :last ORDER BY {terms}"
 
 
-_LISTINGS = {
-    (False, False): MessageListingStatements(),
-    (True, False): MessageListingStatements("to_node"),
-    (False, True): MessageListingStatements("from_node"),
-    (True, True): MessageListingStatements("from_node", "to_node"),
+def _build_listing(sql: str) -> Statement:
+    return Statement(sql, time="bigint", first="bigint", last="bigint", limit="integer")
+
+
+_LISTINGS: dict[tuple[tuple[str, ...], bool], MessageListingStatements] = {
+    (ends, has_time_range): MessageListingStatements(*ends, has_time_range=has_time_range)
+    for ends in ((), ("to_node",), ("from_node",), ("from_node", "to_node"))
+    for has_time_range in (False, True)
 }
 
 
@@ -177,7 +197,8 @@ def listing_statements(
     for name, node in (("to_node", to_node), ("from_node", from_node)):
         if node is not None:
             parameters[name] = validation.text(name, node, NAME_LENGTH)
-    return _LISTINGS[to_node is not None, from_node is not None], parameters
+    ends = tuple(name for name in ("from_node", "to_node") if name in parameters)
+    return _LISTINGS[ends, since is not None or until is not None], parameters
 
 
 def criteria_of(

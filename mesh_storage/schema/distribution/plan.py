@@ -125,7 +125,9 @@ def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
             yield (f"SELECT truncate_local_data_after_distributing_table({literals(catalog.name(table))})",)
     for revision, (title, functions) in _FUNCTIONS.items():
         if not all(value(catalog.connection, "SELECT to_regproc(%s)", catalog.name(name)) for name in functions):
-            yield _script(catalog, f"create the {title} of revision {revision}", *frozen_sql.read(revision, "upgrade"))
+            yield _script(
+                catalog, f"create the {title} of revision {revision}", ";\n".join(frozen_sql.read_current(revision))
+            )
 
 
 def summarize(statement: str) -> str:

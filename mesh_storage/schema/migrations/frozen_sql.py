@@ -16,3 +16,8 @@ def read(revision: str, part: str) -> list[str]:
     """Return the statements of one named part of a revision's file."""
     _, *sections = (script_location() / "sql" / f"{revision}.sql").read_text(encoding="utf-8").split("\n-- part: ")
     return [statement for name, _, statement in (section.partition("\n") for section in sections) if name == part]
+
+
+def read_current(revision: str) -> list[str]:
+    """Return the statements that define a revision's functions as the head revision has them."""
+    return read(revision, "upgrade") + (read("0038", "upgrade") if revision == WORKER_FUNCTIONS else [])

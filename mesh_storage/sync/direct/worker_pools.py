@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, ConfigurationError, MeshStorageError
+from mesh_storage.postgres import index_plans
 from mesh_storage.postgres.connect.conninfo import worker_arguments
 from mesh_storage.postgres.connect.session_settings import as_options
 from mesh_storage.postgres.connect.target import Server
@@ -46,9 +47,8 @@ _PARAMETERS = {
     "lock_timeout": "100",
     # Each shard has its own statements, so they are planned only once, and as if the shard were large.
     "plan_cache_mode": "force_generic_plan",
-    "enable_seqscan": "off",
     "enable_bitmapscan": "off",
-    "jit": "off",
+    **dict.fromkeys(index_plans.DISABLED, "off"),
     "citus.enable_manual_changes_to_shards": "on",
 }
 

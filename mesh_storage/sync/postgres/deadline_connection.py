@@ -31,6 +31,7 @@ from mesh_storage.postgres.abort import abort_in_background
 from mesh_storage.postgres.connect import multihost
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.connect.engine_options import time_to_connect
+from mesh_storage.postgres.index_plans import Commands, IndexPlans
 from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_large_send
 from mesh_storage.postgres.statement import Row, check_parameter_count
 from mesh_storage.postgres.tls_buffer import reading_buffered_data
@@ -87,6 +88,7 @@ class DeadlineConnection(psycopg.Connection[Row]):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.cursor_factory = SessionCursor
+        self.index_plans = IndexPlans()
         self._socket_waiter = SocketWaiter()
         self._poll = platforms.create_poll()
         self._poll.register(self.fileno(), platforms.POLLIN)
@@ -233,13 +235,31 @@ class DeadlineConnection(psycopg.Connection[Row]):
         with suppress(psycopg.Error, OSError, RuntimeError):  # The connection may have been lost already.
             abort_in_background(self.pgconn, disconnect=disconnect)
 
-    def command(self, sql: bytes) -> None:
-        """Execute statements without parameters or results, in one round trip."""
+    def command(self, sql: bytes) -> PGresult:
+        """Execute statements without parameters, in one round trip."""
         with self.lock:
             self._send_command(sql)
             result = self.answer()  # The server stops at the first error, so the last result decides.
         if result.status == _ERROR:
             raise self._error_of(result)
+        if self.index_plans.is_distributed and self.pgconn.transaction_status == IDLE:
+            self.index_plans.note_commit()
+        return result
+
+    def restore_planner(self, begin: bytes = b"") -> None:
+        """Remove the library's planner settings, and send `begin` in the same round trip."""
+        commands = self._list_restoring_commands()
+        if begin:  # Inside the new transaction, the commands would take its snapshot.
+            commands = [b"; ".join((b"BEGIN", *commands, b"COMMIT", begin)) if commands else begin]
+        for sql in commands:  # If they were joined, Citus would pass the whole string on to its workers.
+            self.command(sql)
+            self.index_plans.note_success()
+
+    def _list_restoring_commands(self) -> Commands:
+        status = self.pgconn.transaction_status
+        return (
+            () if status == ABORTED or self.pgconn.pipeline_status else self.index_plans.remove(is_idle=status == IDLE)
+        )
 
     def forget_prepared(self) -> None:
         """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
@@ -264,6 +284,9 @@ class DeadlineConnection(psycopg.Connection[Row]):
                 raise errors.error_from_result(result)
 
     def _start_query(self) -> PQGen[None]:
+        for sql in self._list_restoring_commands():  # All SQL of sessions and listeners passes through here.
+            yield from self._execute(sql)
+            self.index_plans.note_success()
         if self.begin is None:
             yield from super()._start_query()
         elif self.owes_begin:
@@ -276,6 +299,7 @@ class DeadlineConnection(psycopg.Connection[Row]):
 
     def note(self, error: psycopg.Error) -> None:
         """Record `error` if it aborted the transaction."""
+        self.index_plans.note_rollback()
         if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
 
@@ -350,6 +374,8 @@ class SessionCursor(psycopg.Cursor[Row]):
         lowered = str(query).lower()
         if connection.recorded_settings is not None and status.startswith(("SET", "SELECT", "DO", "CALL")):
             connection.recorded_settings.append((query, params))
+        if status == "ROLLBACK":
+            connection.index_plans.note_rollback()
         if status.startswith(_OUTDATING):
             connection.forget_prepared()
         connection.search_path_changed |= _may_set_search_path(lowered, params)
@@ -358,6 +384,7 @@ class SessionCursor(psycopg.Cursor[Row]):
         return self
 
     def executemany(self, query: Any, params_seq: Iterable[Params], *, returning: bool = False) -> None:
+        cast("Any", self.connection).restore_planner()  # psycopg is about to enter pipeline mode.
         self._log(query)
         super().executemany(query, params_seq, returning=returning)
         cast("Any", self.connection).session_writes += self.rowcount > 0
@@ -365,6 +392,7 @@ class SessionCursor(psycopg.Cursor[Row]):
     def _log(self, query: object) -> None:
         if sql_log.logger.isEnabledFor(logging.DEBUG):
             connection: Any = self.connection
+            connection.restore_planner()
             if connection.owes_begin:  # Send BEGIN first, so that the log has the same order as the server sees.
                 connection.command(connection.begin)
             sql_log.log_statement(query)

@@ -57,6 +57,8 @@ def _end(transaction: Transaction, event: str, name: bytes, sql: bytes) -> None:
     connection = transaction.connection
     if emit := getattr(connection.sqlalchemy.dispatch, event):
         call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
+    if event == "rollback_savepoint":
+        connection.index_plans.note_rollback()
     connection.command(sql)
 
 

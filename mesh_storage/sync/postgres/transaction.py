@@ -226,13 +226,14 @@ class Transaction:
 
     def fetch_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
         """Execute a write once per set of parameters, in a transaction without a session, and return each result."""
+        if len(parameter_sets) == 1 or statement.by_index:  # `run_each` does not apply the planner settings.
+            return [self.fetch_all(statement, parameters) for parameters in parameter_sets]
         first = self.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
-        if len(parameter_sets) == 1:
-            return [first]
         return [first, *self.perform(self.connection.run_each, statement, parameter_sets[1:])]
 
     def fetch_together(self, steps: list[Step]) -> list[list[Row]]:
         """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
+        # Only the connections to Citus workers get here, and they have the planner settings from the start.
         bound = None if self._emits_events else self.connection.bind_prepared(steps)
         if bound is None:
             self.require_transaction()
@@ -301,8 +302,9 @@ class Transaction:
 
     def begin(self) -> None:
         """Send BEGIN now if needed, for operations that cannot be pipelined with it. Call this through `perform`."""
-        if statements := self.begin_commands():
-            self.connection.command(b"; ".join(statements))
+        if self.pool.pooler is not None:  # There, `begin_commands` sends BEGIN itself.
+            self.connection.restore_planner()
+        self.connection.restore_planner(b"; ".join(self.begin_commands()))
 
     def begin_commands(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
@@ -317,7 +319,7 @@ class Transaction:
             statements += local_settings(connection, pooler)
         if pooler is None:
             return statements
-        begin_through(pooler, connection, statements)
+        begin_through(pooler, connection, (*statements, *connection.index_plans.keep_in_transaction()))
         return ()
 
     def _begin_with_events(self) -> None:
@@ -326,6 +328,7 @@ class Transaction:
         if self._repeats_checkout and connection.pgconn.transaction_status == IDLE:
             call_sqlalchemy(connection.events.check_out_again, self._begin_sql())
         if connection.pgconn.transaction_status == IDLE:
+            connection.restore_planner()
             begin = self._begin_sql()
             connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,))
         if not connection.sqlalchemy.in_transaction():

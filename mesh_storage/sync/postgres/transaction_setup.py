@@ -55,7 +55,9 @@ def local_settings(connection: ServerConnection, pooler: Pooler | None) -> tuple
     if deadline is None:
         return ()
     if connection.limits is None:
-        (connection.limits,) = (connection.execute(_LIMITS)).fetchall()
+        result = connection.command(_LIMITS)  # A cursor would remove the library's planner settings.
+        limits = (result.get_value(0, column) for column in range(result.nfields))
+        connection.limits = tuple(None if limit is None else float(limit) for limit in limits)
     return _limits(deadline, *connection.limits)
 
 

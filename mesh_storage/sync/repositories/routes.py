@@ -27,7 +27,9 @@ def _select_routes(model: ModelInfo[Any], direction: RouteDirection, *, has_targ
     """
     a = sa.bindparam("a", type_=sa.Text)
     b = sa.bindparam("b", type_=sa.Text)
-    both = sa.union_all(*map(model.selected.where, build_conditions(direction, a, b if has_target else None)))
+    conditions = build_conditions(direction, a, b if has_target else None)
+    # OFFSET keeps the planner from walking the primary key, which has the requested order.
+    both = sa.union_all(*(model.selected.where(condition).offset(sa.literal_column("0")) for condition in conditions))
     return model.query(both.order_by(both.selected_columns.route_id))
 
 
