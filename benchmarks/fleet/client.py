@@ -194,16 +194,22 @@ class Client:
                 continue
             await self._back_off()
 
-    async def _acknowledge(self, node: str, claim: Any) -> None:
+    async def _store_result(self, node: str, claim: Any) -> bytes | None:
+        """Acknowledge a command with retries. Return its content, or None after a permanent error."""
         while True:
             try:
-                number, due = COMMAND_CONTENT.unpack(await self._service.acknowledge(node, claim))
-                break
+                return await self._service.acknowledge(node, claim)
             except _ERRORS as error:
                 self._count_error("ack", error)
                 if not _is_transient(error):
-                    return
+                    return None
             await self._back_off()
+
+    async def _acknowledge(self, node: str, claim: Any) -> None:
+        content = await self._store_result(node, claim)
+        if content is None:
+            return
+        number, due = COMMAND_CONTENT.unpack(content)
         if number == _BROADCAST:
             self._sample.broadcast.record(monotonic() - due)
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections import Counter
 from dataclasses import replace
@@ -10,7 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from benchmarks.fleet import report
+from benchmarks.fleet import history, report
 from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
@@ -110,6 +111,20 @@ def test_http_fleet_survives_restarts_of_all_processes(capsys: pytest.CaptureFix
     assert output.count("restarted an HTTP process") == 2
     assert "restarted the server" in output
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
+
+
+@pytest.mark.slow
+def test_history_run_delivers_the_backlog_and_updates_the_page(tmp_path: Path) -> None:
+    path = tmp_path / "history.json"
+    history.main(["--nodes", "100", "--seconds", "4", "--json", str(path)])
+    result = json.loads(path.read_text())
+    assert [rollout["offline"] for rollout in result["rollouts"]] == [1, 1, 1, 1, 5, 5, 5, 0]
+    assert result["reconnections"][-1]["deliveries"] >= 15
+    assert result["deleted_results"] >= 100
+    assert result["autovacuum_naptime"] == "1min"
+    page = Path(shutil.copy(ROOT / "docs/scaling.md", tmp_path))
+    history.main(["--json", str(path), "--page", str(page)])
+    assert "| 808 sent, 0 lost, 0 acknowledged twice |" in page.read_text()
 
 
 def test_alert_audit_finds_false_and_missing_alerts() -> None:
