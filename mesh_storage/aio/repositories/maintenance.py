@@ -21,7 +21,8 @@ class AsyncMaintenance(AsyncDeliveryQueue):
     async def remove_compacted(self) -> bool:
         """Delete compacted Raft entries, and return whether more may remain."""
         step = {"limit": raft_sql.STEP}
-        return any([await self._transaction.execute(log.clean, step) for log in (raft_sql.SEED, raft_sql.GROUPS)])
+        deleted = [await self._transaction.execute(log.clean, step) for log in (raft_sql.SEED, raft_sql.GROUPS)]
+        return any(deleted)
 
     async def remove_outdated(self, changes_older_than: timedelta) -> Maintained:
         """Delete expired entries and old changes."""

@@ -23,7 +23,8 @@ class Maintenance(DeliveryQueue):
     def remove_compacted(self) -> bool:
         """Delete compacted Raft entries, and return whether more may remain."""
         step = {"limit": raft_sql.STEP}
-        return any([self._transaction.execute(log.clean, step) for log in (raft_sql.SEED, raft_sql.GROUPS)])
+        deleted = [self._transaction.execute(log.clean, step) for log in (raft_sql.SEED, raft_sql.GROUPS)]
+        return any(deleted)
 
     def remove_outdated(self, changes_older_than: timedelta) -> Maintained:
         """Delete expired entries and old changes."""
