@@ -122,7 +122,7 @@ _MICROSECOND = timedelta(microseconds=1)
 
 
 def _is_after_id(condition: Any) -> bool:
-    comparison = condition.element if condition.__class__ is Grouping else condition
+    comparison: Any = condition.element if condition.__class__ is Grouping else condition
     return getattr(comparison, "operator", None) is operator.gt and comparison.left.compare(Node.id.expression)
 
 
