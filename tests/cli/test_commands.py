@@ -374,11 +374,11 @@ def test_cli_shows_progress_bar_only_on_terminal(
         patch.setattr(sys, "stderr", terminal)
         patch.setenv("TERM", "xterm")
         assert main(["backup", "--url", mesh_storage_url, str(tmp_path / "seen")]) == 0
-        drawn = ""
-        while not re.search(r"sum .*100%", drawn):  # A read may return only part of the output.
-            drawn += os.read(ours, 100_000).decode()
+        drawn = b""
+        while not re.search(rb"sum .*100%", drawn):  # A read may end anywhere, even within a character.
+            drawn += os.read(ours, 100_000)
     os.close(ours)
-    assert re.search(r"dump .*\d+%", drawn)
+    assert re.search(rb"dump .*\d+%", drawn)
 
 
 @pytest.mark.slow
