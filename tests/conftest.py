@@ -66,6 +66,14 @@ def pytest_configure() -> None:
         allow_open_files()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_cmdline_main(config: pytest.Config) -> None:
+    """Make plain `pytest` run the quick tests. A path, `-k` or `-m` selects among all tests."""
+    options = config.option
+    if not (options.file_or_dir or options.keyword or options.markexpr or config.getoption("lf", False)):
+        options.markexpr = "not slow and not extended"
+
+
 def use_selector_loops() -> None:
     """Make `asyncio.run` create a selector loop, because psycopg does not support the default loop of Windows."""
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # Python 3.14 deprecates policies.

@@ -45,8 +45,8 @@ def prepare(name: str) -> Path:
     """Create or update the virtual environment for `lowest` or `newest`, and return its Python executable."""
     home = HOME / name
     packages = HOME / f"{name}.txt"
-    uv("pip", "compile", "--resolution", RESOLUTIONS[name], "--python", sys.executable, "--all-extras",
-       "--group", "tests", "--upgrade", "pyproject.toml", "--output-file", str(packages))  # fmt: skip
+    uv("pip", "compile", "--resolution", RESOLUTIONS[name], "--python", sys.executable, "--extra", "dev-tests",
+       "--upgrade", "pyproject.toml", "--output-file", str(packages))  # fmt: skip
     uv("venv", "--allow-existing", "--python", sys.executable, str(home))
     python = home / "bin" / "python"
     uv("pip", "sync", "--python", str(python), str(packages))

@@ -37,5 +37,6 @@ def test_demo_lock_contains_library_and_demo_dependencies() -> None:
 
 
 def test_demo_lock_contains_no_development_tools() -> None:
-    development = package_names(entry for group in PYPROJECT["dependency-groups"].values() for entry in group)
+    extras = PYPROJECT["project"]["optional-dependencies"]
+    development = package_names([*extras["dev"], *extras["dev-tests"]])
     assert development.isdisjoint(package_names(read_pins("requirements-demo.lock")))
