@@ -65,7 +65,7 @@ test-pairs: install ## Run all but the slow tests on Python 3.11 to 3.14 and Pos
 	$(BIN)/python -m tools.test_pairs $(PAIRS) -- -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 coverage: install ## Run all tests and report uncovered lines
-	$(BIN)/python -m pytest -n 2 --dist worksteal --cov --cov-report=term-missing:skip-covered
+	$(BIN)/python -m pytest -n 2 --dist worksteal tests --cov --cov-report=term-missing:skip-covered
 
 test-versions: install ## Run the dependency-sensitive tests with the lowest and the newest supported dependency versions
 	$(BIN)/python tools/test_versions.py $(VERSIONS) $(if $(T),-- $(T))
@@ -93,6 +93,7 @@ mutants: install ## Run mutation tests: make mutants ARGS="--sample 50"
 	$(BIN)/python tools/mutants.py $(ARGS)
 
 lint: install ## Check formatting and lint rules, and check that generated files are up to date
+	$(BIN)/python tools/exports.py --check
 	$(BIN)/python tools/derive.py --check
 	$(BIN)/python tools/reference.py --check
 	$(BIN)/ruff format --check .
@@ -120,8 +121,10 @@ docs: install ## Build the documentation site in build/site
 docs-serve: install ## Serve the documentation site, with search, at http://127.0.0.1:8000
 	$(BIN)/properdocs serve --dev-addr 127.0.0.1:8000
 
-generate: install ## Regenerate mesh_storage/sync from mesh_storage/aio, and the generated parts of docs/
+generate: install ## Regenerate the exports, mesh_storage/sync, the triggers of a new aggregate, and parts of docs/
+	$(BIN)/python tools/exports.py
 	$(BIN)/python tools/derive.py
+	$(BIN)/python tools/freeze_triggers.py
 	$(BIN)/python tools/reference.py
 
 sync: generate ## Alias for generate
@@ -170,7 +173,7 @@ UV_COMPILE := $(LOCK_VENV)/bin/uv pip compile --quiet --universal --python-versi
 lock: ## Upgrade requirements.lock and requirements-demo.lock to the newest allowed versions
 	$(PYTHON) -m venv $(LOCK_VENV)
 	$(LOCK_VENV)/bin/pip install --quiet uv
-	$(UV_COMPILE) --no-header --all-extras --group dev pyproject.toml --output-file requirements.lock --upgrade
+	$(UV_COMPILE) --no-header --extra dev pyproject.toml --output-file requirements.lock --upgrade
 	$(UV_COMPILE) --custom-compile-command 'make lock' --no-annotate --constraint requirements.lock \
 		--extra binary --extra embedded --extra graphml pyproject.toml --output-file requirements-demo.lock --upgrade
 	rm -rf $(LOCK_VENV)

@@ -1,4 +1,4 @@
-"""Generate the reference manual, the model attribute tables, the log event table and the schema diagram.
+"""Generate the reference, the schema diagram, and the manual's lists of models, log events, revisions and grants.
 
 python tools/reference.py [--check] [--docs DIRECTORY]
 """
@@ -14,19 +14,22 @@ import textwrap
 import typing
 from collections import Counter
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from types import NoneType
 from typing import Any, NamedTuple
 
-from reference_pages import documented, pages
+from reference_pages import documented, pages, parse
 from schema_picture import draw, is_unique, type_of
 from sqlalchemy import CheckConstraint, Column, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarElementColumnDefault
 
 from mesh_storage.models import Base, column_types, infrastructure, runtime
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.inspection import attribute_names, is_labels, public_name, table_of
 from mesh_storage.postgres.types.value_size import MAX_DEPTH
+from mesh_storage.schema.privileges import required
 from mesh_storage.tables import validation
 
 ROOT = Path(__file__).parent.parent
@@ -110,7 +113,7 @@ def format_model(model: type[Base], common: list[str]) -> str:
         f"### {model.__name__}",
         "",
         f"{inspect.getdoc(model)} Table `{table_of(model).name}`.",
-        f"[Common attributes](#common-attributes): {common_names}.",
+        f"[Common attributes](#common-attributes): {common_names or 'none'}.",
         "",
         *ATTRIBUTE_HEAD,
         *(row for row in rows.values() if row not in common),
@@ -124,9 +127,10 @@ def format_model(model: type[Base], common: list[str]) -> str:
     return "\n".join(lines)
 
 
+@cache
 def docstrings(model: type[Base]) -> dict[str, str]:
     """Return the docstring of each model attribute, falling back to the docstring of its annotated type."""
-    shared = {name: text for _, name, text in documented(ast.parse(inspect.getsource(column_types)).body)}
+    shared = {name: text for _, name, text in documented(parse(inspect.getsource(column_types)).body)}
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
     assert isinstance(definition, ast.ClassDef)
     own = {name: text for _, name, text in documented(definition.body)}
@@ -210,7 +214,8 @@ def events(package: Path) -> set[Event]:
     calls = (
         node
         for path in package.rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if "extra=" in (source := path.read_text(encoding="utf-8"))
+        for node in ast.walk(parse(source))
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)
     )
     found = set[Event]()
@@ -246,11 +251,46 @@ def event_table(found: set[Event]) -> str:
 # Documents
 
 
+def format_revisions() -> str:
+    """Return a Markdown table with the summary line of each revision."""
+    rows = ["| Revision | Change |", "| --- | --- |"]
+    for path in sorted((ROOT / "alembic/versions").glob("*.py")):
+        summary, _, _ = (ast.get_docstring(parse(path.read_text(encoding="utf-8"))) or "").partition("\n")
+        rows.append(f"| {path.name[:4]} | {summary} |")
+    return "\n".join(rows)
+
+
+def format_grants() -> str:
+    """Return the output of the `mesh-storage roles` command that the manual shows."""
+    roles = {
+        "mesh_service": required.merge_grants(required.SERVICE, required.MAINTAINER),
+        "mesh_reader": required.READER,
+    }
+    lines = []
+    for role, grants in roles.items():
+        on_tables = required.clauses({f"public.{table}": privileges for table, privileges in grants.items()})
+        clauses = ["CONNECT ON DATABASE mesh", "USAGE ON SCHEMA public", *on_tables]
+        lines += [f"GRANT {clause} TO {role};" for clause in clauses]
+    return "\n".join(["```text", *lines, "```"])
+
+
+def format_aggregates() -> str:
+    """Return a Markdown table that links to the page of each aggregate's repository."""
+    rows = [
+        f"| [{aggregate.name}]({aggregate.name}.md) | `{aggregate.model.__name__}` | `{aggregate.table_name}` |"
+        for aggregate in AGGREGATES
+    ]
+    return "\n".join(["| Repository | Model | Table |", "| --- | --- | --- |", *rows])
+
+
 def outdated(docs: Path) -> dict[Path, str]:
     """Return the documentation files that are out of date, each with its correct contents."""
     found = models()
     sections = {
         docs / "models.md": format_models(found),
+        docs / "schema.md": format_revisions(),
+        docs / "roles.md": format_grants(),
+        docs / "reference/README.md": format_aggregates(),
         docs / "logging.md": event_table(events(ROOT / "mesh_storage")),
     }
     wanted = {docs / "schema.svg": draw([table_of(model) for model in found])}

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import mesh_storage
 from mesh_storage import asgi, backup, schema, testing, topology
 from mesh_storage.backup.manifest import Manifest
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.pickle_compat import SOURCE_MODULES
 from mesh_storage.retention_sql import Maintained
 from mesh_storage.sync import repositories
@@ -45,8 +46,10 @@ class Page(NamedTuple):
     model: str = "Model"
 
 
-def _repository(name: str, kind: type, model: str = "") -> tuple[str, Page]:
-    return name, Page({f"uow.{name}": kind}, model)
+def _repository(name: str, model: str = "") -> tuple[str, Page]:
+    if not hasattr(mesh_storage.UnitOfWork, name):
+        raise SystemExit(f"add the repository `{name}` to AsyncUnitOfWork in mesh_storage/aio/unit_of_work.py")
+    return name, Page({f"uow.{name}": getattr(mesh_storage.UnitOfWork, name)._make}, model)
 
 
 CALLS = dict(
@@ -56,16 +59,8 @@ CALLS = dict(
             Page({"storage": mesh_storage.MeshStorage, "lease": mesh_storage.Lease, "mirror": mesh_storage.Mirror}),
         ),
         ("unit_of_work", Page({"uow": mesh_storage.UnitOfWork})),
-        _repository("meshes", repositories.MeshRepository, "Mesh"),
-        _repository("nodes", repositories.NodeRepository, "Node"),
-        _repository("routes", repositories.RouteRepository, "Route"),
-        _repository("node_states", repositories.NodeStateRepository, "NodeState"),
-        _repository("messages", repositories.MessageRepository, "Message"),
-        _repository("state", repositories.StateRepository, "StateEntry"),
-        _repository("runtime_config", repositories.RuntimeConfigRepository, "ConfigEntry"),
-        _repository("routing_table", repositories.RoutingTableRepository, "RoutingEntry"),
-        _repository("consensus_log", repositories.ConsensusLogRepository, "LogEntry"),
-        _repository("changes", repositories.ChangeRepository),
+        *(_repository(aggregate.name, aggregate.model.__name__) for aggregate in AGGREGATES),
+        _repository("changes"),
         ("repository", Page({"devices": repositories.ModelRepository}, "Device")),
     ]
 )
@@ -81,6 +76,7 @@ CACHED = {
 }
 RESULTS = (
     "Page",
+    "NodeFilters",
     "Delivery",
     "Result",
     "Backlog",
@@ -115,6 +111,11 @@ ALIASES = (
 )
 
 
+@cache
+def parse(source: str) -> ast.Module:
+    return ast.parse(source)
+
+
 def documented(body: Sequence[ast.stmt]) -> Iterator[tuple[ast.Assign | ast.AnnAssign, str, str]]:
     """Yield (assignment, target name, docstring) for each assignment that is followed by a docstring."""
     for each, following in pairwise(body):
@@ -131,6 +132,7 @@ def prose(thing: object) -> str:
     text = re.sub(r"^ {4}([\w, .]+): ", lambda item: f"- `{item[1].replace(', ', '`, `')}`: ", text, flags=re.MULTILINE)
     text = text.replace("Args:\n", "Parameters:\n\n").replace("Raises:\n", "Errors:\n\n")
     text = re.sub(r"\bdocs/([\w-]+\.md)", r"[\1](../\1)", text)
+    text = re.sub(r"^- `filters`: .*", lambda _: attributes(mesh_storage.NodeFilters), text, flags=re.MULTILINE)
     return "\n".join(
         textwrap.fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in text.splitlines()
     )
@@ -169,8 +171,9 @@ def _examples() -> list[tuple[str, str]]:
     """Return (first line, full source) for each example statement. Only the first line is searched for calls."""
     source = "".join((ROOT / "examples" / name).read_text(encoding="utf-8") for name in EXAMPLES)
     statements = [each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.stmt)]
+    lines = source.splitlines()
     texts = [
-        textwrap.dedent("\n".join(source.splitlines()[each.lineno - 1 : each.end_lineno]))
+        textwrap.dedent("\n".join(lines[each.lineno - 1 : each.end_lineno]))
         for each in sorted(statements, key=lambda each: (each.end_lineno or 0) - each.lineno)
         if not isinstance(each, (ast.FunctionDef, ast.ClassDef, ast.Import, ast.ImportFrom))
     ]
@@ -192,7 +195,7 @@ def call(name: str, function: Any, model: str = "Model", *, needs_example: bool 
     """Return the Markdown section for a function, method or property. `text` replaces its docstring."""
     name = name.replace("storage.open", "MeshStorage.open")
     shown = example(name)
-    if shown is None and needs_example:
+    if shown is None and needs_example and not text:
         raise SystemExit(f"examples/calls.py has no line with {name}")
     text = text or prose(function)
     parts = [f"### {name.rpartition('.')[2]}", f"```python\n{signature(name, function, model)}\n```", text]
@@ -215,7 +218,7 @@ def _library_bases(kind: type) -> list[type]:
 
 def attributes(kind: type) -> str:
     """List the attributes that a class documents in its body or in `__init__`."""
-    module = ast.parse(inspect.getsource(sys.modules[SOURCE_MODULES.get(kind, kind.__module__)]))
+    module = parse(inspect.getsource(sys.modules[SOURCE_MODULES.get(kind, kind.__module__)]))
     definition = next(each for each in module.body if isinstance(each, ast.ClassDef) and each.name == kind.__name__)
     made = [each.body for each in definition.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"]
     lines = []
@@ -267,10 +270,12 @@ def module(package: Any) -> list[str]:
 
 def aliases() -> str:
     """List the definitions of the type aliases that appear in signatures."""
+    definition = re.compile(rf"\n({'|'.join(ALIASES)})\b")
     found = {
         name: f"- **{name}** is `{ast.unparse(assignment.value)}`. {text}"
         for path in sorted((ROOT / "mesh_storage").rglob("*.py"))
-        for assignment, name, text in documented(ast.parse(path.read_text(encoding="utf-8")).body)
+        if definition.search(source := path.read_text(encoding="utf-8"))
+        for assignment, name, text in documented(parse(source).body)
         if name in ALIASES and assignment.value and path.parent.name != "topology"  # It has a different `Report`.
     }
     return "\n".join(textwrap.fill(found[name], 120, subsequent_indent="  ") for name in ALIASES)

@@ -56,7 +56,7 @@ def height(table: Table[Any]) -> int:
 
 
 def draw(tables: Sequence[Table[Any]]) -> str:
-    """Draw tables in rows of `IN_A_ROW`. A table must follow the tables that it references, in the same row."""
+    """Draw tables in rows of `IN_A_ROW`. A foreign key gets a line if it refers to the table on its left."""
     boxes: dict[str, Box] = {}
     y = MARGIN
     for first in range(0, len(tables), IN_A_ROW):
@@ -122,8 +122,8 @@ def _mark(column: Column[Any]) -> str:
 
 def _reference(parent: Box, key: Column[Any], child: Box, column: Column[Any]) -> str:
     """Draw a many-to-one foreign key from a column to the key of a table on its left."""
-    if child.y != parent.y or child.x <= parent.x:
-        raise SystemExit(f"{child.table.name} refers to {parent.table.name}, which must be on its left")
+    if child.y != parent.y or child.x != parent.x + WIDTH + GAP:
+        return ""
     start = parent.x + WIDTH
     end = child.x
     top = parent.line(key)

@@ -8,23 +8,17 @@ from typing import Any, Generic, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from mesh_storage.aio import repositories
 from mesh_storage.aio.concurrency import for_caller, uninterrupted
 from mesh_storage.aio.instrumented_repository import AsyncInstrumentedRepository
 from mesh_storage.aio.postgres.savepoint import savepoint
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (
-    AsyncChangeRepository,
-    AsyncConsensusLogRepository,
     AsyncMeshRepository,
-    AsyncMessageRepository,
     AsyncModelRepository,
     AsyncNodeRepository,
-    AsyncNodeStateRepository,
     AsyncRouteRepository,
-    AsyncRoutingTableRepository,
-    AsyncRuntimeConfigRepository,
-    AsyncStateRepository,
 )
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
@@ -81,19 +75,19 @@ class AsyncUnitOfWork:
     """The repository of nodes."""
     routes: _OnFirstUse[AsyncRouteRepository[Route]] = _OnFirstUse(AsyncRouteRepository)
     """The repository of configured routes between nodes."""
-    messages = _OnFirstUse(AsyncMessageRepository)
+    messages = _OnFirstUse(repositories.AsyncMessageRepository)
     """The repository of messages."""
-    state = _OnFirstUse(AsyncStateRepository)
+    state = _OnFirstUse(repositories.AsyncStateRepository)
     """The repository of the shared state."""
-    node_states = _OnFirstUse(AsyncNodeStateRepository)
+    node_states = _OnFirstUse(repositories.AsyncNodeStateRepository)
     """The repository of the runtime states of nodes."""
-    consensus_log = _OnFirstUse(AsyncConsensusLogRepository)
+    consensus_log = _OnFirstUse(repositories.AsyncConsensusLogRepository)
     """The repository of the consensus log."""
-    routing_table = _OnFirstUse(AsyncRoutingTableRepository)
+    routing_table = _OnFirstUse(repositories.AsyncRoutingTableRepository)
     """The repository of the routing table."""
-    runtime_config = _OnFirstUse(AsyncRuntimeConfigRepository)
+    runtime_config = _OnFirstUse(repositories.AsyncRuntimeConfigRepository)
     """The repository of the runtime configuration."""
-    changes = _OnFirstUse(AsyncChangeRepository)
+    changes = _OnFirstUse(repositories.AsyncChangeRepository)
     """The change feed, which returns the changes made by any writer since a cursor."""
     maintenance = _OnFirstUse(AsyncMaintenance)
     """The batch deletions that `maintain` runs."""
@@ -205,7 +199,7 @@ class AsyncUnitOfWork:
             await transaction.commit()
         except InvalidInputError as error:
             await transaction.rollback()
-            conflict = fence.conflict(await AsyncStateRepository(transaction).find(fence.name))
+            conflict = fence.conflict(await repositories.AsyncStateRepository(transaction).find(fence.name))
             # If the lease is still held, the commit failed for another reason, such as a deferred constraint.
             if conflict is None:
                 raise

@@ -21,6 +21,7 @@ from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.errors import ConflictError, MissingReferenceError
 from mesh_storage.models import table_names
+from mesh_storage.schema.migrations import frozen_sql
 from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.schema.triggers import library_tables as library_triggers
@@ -135,20 +136,16 @@ def prepare_for_load(existing: Existing, foreign_keys: _Dropped, report: Report)
         ) from first
 
 
-def begin_log(connection: Driver, *, created: bool) -> None:
+def begin_log(connection: Driver, revision: str, *, created: bool) -> None:
     """Reset the change log and advance the version sequence.
 
     Afterwards, existing watch cursors are invalid, and no row version is reused. Pass `created=True` if the restore
-    created tables, so that their triggers are installed too. The library's schema must be on the `search_path`.
+    created tables, so that they get the triggers of `revision`. The library's schema must be on the `search_path`.
     """
-    statements = [*library_triggers.all_triggers()] if created else []
-    if not oid_of(connection, table_names.LOG):
-        statements = [*library_triggers.install()]
-    if statements and "lost_at" in column(connection, _COLUMNS, library_triggers.NODE_STATES):
-        statements += library_triggers.triggers_of_lost_nodes()
+    if created or not oid_of(connection, table_names.LOG):
+        execute(connection, *frozen_sql.read_triggers(revision))
     execute(
         connection,
-        *statements,
         *library_triggers.INVALIDATE_CURSORS,
         library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
     )

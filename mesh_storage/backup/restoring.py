@@ -253,7 +253,8 @@ def _complete(
             # The existing tables were kept, so the value from the backup does not describe their schema.
             execute(connection, f"UPDATE {version_table} SET version_num = {literals(location.oldest_release)}")
         if manifest.revision >= library_triggers.SINCE:
-            overwriting.begin_log(connection, created=not manifest.ours.keys() <= location.tables.keys())
+            created = not manifest.ours.keys() <= location.tables.keys()
+            overwriting.begin_log(connection, location.revision or manifest.revision, created=created)
         if manifest.revision >= frozen_sql.DELIVERY_HINT and "mesh_deliveries" not in location.tables:
             execute(connection, *frozen_sql.read(frozen_sql.DELIVERY_HINT, "upgrade"))
         execute(connection, close_new_objects_sql(_version_table(manifest)))

@@ -13,14 +13,14 @@ from pydantic_core import to_json
 from sqlalchemy import DateTime, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 
-from mesh_storage.changefeed.types import AGGREGATES
+from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.inspection import deferred_names, unlisted
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import TableStatements
 
-LAYOUT = hashlib.md5(repr([kind.names for kind in AGGREGATES.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
+LAYOUT = hashlib.md5(repr([kind.names for kind in WATCHABLE.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
 """A hash of the models' attribute names.
 
 The hash prevents library versions with different attributes from sharing cache entries.

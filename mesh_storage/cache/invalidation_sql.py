@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from mesh_storage.changefeed.cursor import DATABASE, as_number, select_unseen
 from mesh_storage.changefeed.log_format import EXPIRY, WATCHED
-from mesh_storage.changefeed.types import AGGREGATES
+from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.statement import Row, Statement
 
@@ -28,7 +28,7 @@ _AGGREGATES = {EXPIRY[table]: WATCHED[table][0] for table in EXPIRY}
 """Maps the name under which the change log records expiry time changes to the name of the affected repository."""
 # Application tables are never cached. This condition excludes their changes, which then do not count toward the query's
 # row limit.
-_CACHED = " OR ".join(f"aggregate = '{name}'" for name in (*AGGREGATES, *_AGGREGATES))
+_CACHED = " OR ".join(f"aggregate = '{name}'" for name in (*WATCHABLE, *_AGGREGATES))
 
 
 class SnapshotPosition(NamedTuple):
@@ -57,7 +57,7 @@ _UNSEEN = select_unseen(
 )
 _SECURED = ", ".join(
     f"CASE WHEN row_security_active(CAST('{aggregate.table.name}' AS regclass)) THEN '{name}' END"
-    for name, aggregate in AGGREGATES.items()
+    for name, aggregate in WATCHABLE.items()
     if name != "node_states"
 )
 CHANGED_KEYS = Statement(

@@ -15,7 +15,7 @@ from psycopg.pq import Format
 
 from mesh_storage.changefeed import log_format
 from mesh_storage.changefeed.library_tables import Watched, quoted
-from mesh_storage.changefeed.types import AGGREGATES, Entry
+from mesh_storage.changefeed.types import WATCHABLE, Entry
 from mesh_storage.errors import ConfigurationError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import JSON
 from mesh_storage.orm.model_info import model_of
@@ -111,7 +111,7 @@ def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watche
     tables = {row[0]: _CatalogRow(*row) for row in rows}
     if unknown := [name for name in names if name not in tables]:
         raise InvalidInputError(
-            f"aggregates must be {', '.join(AGGREGATES)}, or tables for which a migration has called watch_table; not "
+            f"aggregates must be {', '.join(WATCHABLE)}, or tables for which a migration has called watch_table; not "
             f"{', '.join(unknown)}",
             field="aggregates",
         )

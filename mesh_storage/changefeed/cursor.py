@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from mesh_storage.changefeed.types import AGGREGATES
+from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
 from mesh_storage.postgres.statement import Row, Statement
 
@@ -155,7 +155,7 @@ def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
     `asked`. Changes to node states count only if `asked` includes them. A heartbeat from a lost node is logged, but is
     irrelevant to watchers of other tables.
     """
-    names = ", ".join(f"'{name}'" for name in sorted({*AGGREGATES} - {"node_states"} | {*asked}))
+    names = ", ".join(f"'{name}'" for name in sorted({*WATCHABLE} - {"node_states"} | {*asked}))
     return f"""
         SELECT CAST(CAST(md5(concat(epoch, {DATABASE})) AS uuid) AS text) AS epoch,
             CASE WHEN NOT pg_is_in_recovery() THEN substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8)

@@ -10,7 +10,7 @@ from typing import Any
 from psycopg import sql
 from sqlalchemy import DateTime
 
-from mesh_storage.changefeed.types import AGGREGATES, Entry
+from mesh_storage.changefeed.types import WATCHABLE, Entry
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.postgres.statement import Row
@@ -54,7 +54,7 @@ class Watched:
         """Yield one entry per row. If `binary` is False, the JSON values in the rows are already decoded."""
         if self.model is not None:
             return model_of(self.model).load(rows)
-        loader = AGGREGATES[self.name].load
+        loader = WATCHABLE[self.name].load
         return loader.many(rows) if binary else map(loader.of_values, rows)
 
 
@@ -64,9 +64,9 @@ def library_table(name: str, model: Any = None) -> Watched:
 
     If `model` is given, it must be an application subclass of the table's model class.
     """
-    table = AGGREGATES[name].table
+    table = WATCHABLE[name].table
     key = f"{name}.{table.primary_key.columns[0].name}"
-    stored = AGGREGATES[name].stored if model is None else model_of(model).columns.values()
+    stored = WATCHABLE[name].stored if model is None else model_of(model).columns.values()
     columns = {
         f"{name}.{quoted(column.name)}": isinstance(column.type, DateTime) and column in LIBRARY_OBJECTS
         for column in stored

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from mesh_storage.models.aggregates import AGGREGATES
+from mesh_storage.models.base import Versioned
+
 WATCHED: Mapping[str, tuple[str, str]] = {
-    "mesh": ("meshes", "mesh_id"),
-    "nodes": ("nodes", "node_id"),
-    "routes": ("routes", "route_id"),
-    "mesh_state": ("state", "key"),
-    "mesh_runtime_config": ("runtime_config", "key"),
-    "mesh_routing_table": ("routing_table", "destination"),
+    aggregate.table_name: (aggregate.name, aggregate.model.__mapper__.primary_key[0].name)
+    for aggregate in AGGREGATES
+    if aggregate.watched_since and issubclass(aggregate.model, Versioned)
 }
 """Maps each table whose changes are logged to its repository name and key column."""
 EXPIRING = ("mesh_state", "mesh_runtime_config")
@@ -18,7 +18,7 @@ EXPIRING = ("mesh_state", "mesh_runtime_config")
 EXPIRY = {table: f"{WATCHED[table][0]}.expiry" for table in EXPIRING}
 """The names under which the change log records updates that change only a row's expiry time. Watchers ignore these
 updates, but caches must invalidate the row."""
-REPOSITORIES = (*(name for name, _ in WATCHED.values()), "messages", "node_states", "consensus_log")
+REPOSITORIES = tuple(aggregate.name for aggregate in AGGREGATES)
 """The names of all library repositories, including repositories that cannot be watched."""
 ROWS = "mesh_watch_rows"
 TRUNCATE = "mesh_watch_truncate"

@@ -22,7 +22,7 @@ from mesh_storage.changefeed.cursor import (
 )
 from mesh_storage.changefeed.library_tables import Watched, library_table
 from mesh_storage.changefeed.log_format import REPOSITORIES
-from mesh_storage.changefeed.types import AGGREGATES, Change, Entry, Watchable, name_of
+from mesh_storage.changefeed.types import WATCHABLE, Change, Entry, Watchable, name_of
 from mesh_storage.errors import CompactedError, InvalidInputError
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables import validation
@@ -143,7 +143,7 @@ class ChangeQuery:
 
     def _is_secured(self) -> str:
         """Return SQL for whether a policy applies to a library table. Application tables reject such a reader."""
-        tables = [AGGREGATES[watched.name].table.name for watched in self._watched if not watched.is_as_known]
+        tables = [WATCHABLE[watched.name].table.name for watched in self._watched if not watched.is_as_known]
         conditions = [f"row_security_active(CAST('{table}' AS regclass))" for table in tables]
         return f"(SELECT {' OR '.join(conditions) or 'false'})"
 
@@ -227,7 +227,7 @@ def query_of(*watched: Watched) -> ChangeQuery:
     return ChangeQuery(watched)
 
 
-_UNWATCHED = {*REPOSITORIES} - AGGREGATES.keys()
+_UNWATCHED = {*REPOSITORIES} - WATCHABLE.keys()
 
 
 def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[str, Any]]:
@@ -236,7 +236,7 @@ def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[st
     named = [(name_of(source), source if isinstance(source, type) else None) for source in requested]
     unknown = [name for name, _ in named if not isinstance(name, str) or not name or name in _UNWATCHED]
     if unknown or not requested:
-        names = ", ".join(AGGREGATES)
+        names = ", ".join(WATCHABLE)
         raise InvalidInputError(
             f"aggregates must be one or more of {names} and application tables; not {unknown}", field="aggregates"
         )
@@ -246,9 +246,7 @@ def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[st
             "aggregates must not name a table in two ways; use a separate watch for each", field="aggregates"
         )
     subclasses = {
-        name: model for name, aggregate in AGGREGATES.items() if (model := models.get(name)) is not aggregate.model
+        name: model for name, aggregate in WATCHABLE.items() if (model := models.get(name)) is not aggregate.model
     }
-    app_tables = {
-        validation.text("aggregates", name): model for name, model in models.items() if name not in AGGREGATES
-    }
-    return [library_table(name, subclasses.get(name)) for name in AGGREGATES if name in models], app_tables
+    app_tables = {validation.text("aggregates", name): model for name, model in models.items() if name not in WATCHABLE}
+    return [library_table(name, subclasses.get(name)) for name in WATCHABLE if name in models], app_tables

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.pickle_compat import pickled_in
 from mesh_storage.tables.sql import TableStatements
@@ -14,14 +15,8 @@ Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | 
 Watchable: TypeAlias = str | type[Any]
 """A repository name, an application table name, or a model class."""
 
-AGGREGATES: dict[str, TableStatements[Any]] = {
-    "meshes": TableStatements(Mesh),
-    "nodes": TableStatements(Node),
-    "routes": TableStatements(Route),
-    "state": TableStatements(StateEntry),
-    "runtime_config": TableStatements(ConfigEntry),
-    "routing_table": TableStatements(RoutingEntry),
-    "node_states": TableStatements(NodeState),
+WATCHABLE: dict[str, TableStatements[Any]] = {
+    aggregate.name: TableStatements(aggregate.model) for aggregate in AGGREGATES if aggregate.watched_since
 }
 """The library tables that can be watched, keyed by repository name. `node_states` includes only lost nodes."""
 
@@ -44,9 +39,7 @@ def name_of(aggregate: Any) -> Any:
             "decodes; watch the table by its name"
         )
         raise InvalidInputError(message, field="aggregates")
-    return next(
-        (name for name, aggregate in AGGREGATES.items() if aggregate.table is model.table), model.table.fullname
-    )
+    return next((name for name, aggregate in WATCHABLE.items() if aggregate.table is model.table), model.table.fullname)
 
 
 @pickled_in()

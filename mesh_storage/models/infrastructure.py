@@ -11,6 +11,7 @@ from sqlalchemy.orm import Mapped, foreign, mapped_column, relationship, synonym
 from mesh_storage.models.base import Versioned, new_id
 from mesh_storage.models.column_types import (
     NOT_EMPTY,
+    NOT_EXPORTED,
     NOT_REFLECTED,
     PENDING,
     ULID,
@@ -55,7 +56,12 @@ class Mesh(Versioned):
     public_key: Mapped[str] = mapped_column("mesh_public_key", Text, default="", server_default="")
     """The mesh's public key, in the format that the mesh services use."""
     withheld_join_key_hash: Mapped[str | None] = mapped_column(
-        "mesh_join_key_hash", Text, default=None, deferred=True, deferred_raiseload=True, info={"hash": True}
+        "mesh_join_key_hash",
+        Text,
+        default=None,
+        deferred=True,
+        deferred_raiseload=True,
+        info=NOT_EXPORTED | {"hash": True},
     )
     """The salted scrypt hash (RFC 7914) of the join key, stored by `meshes.set_join_key`. The hash is hidden from
     `vars`, pickles and serializers. A session loads it only with `undefer(Mesh.join_key_hash)`."""

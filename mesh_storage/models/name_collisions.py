@@ -8,11 +8,20 @@ from typing import Any
 from sqlalchemy import Integer, String, Table, Uuid
 
 from mesh_storage.errors import ConfigurationError
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.base import Base
-from mesh_storage.models.inspection import LIBRARY_OBJECTS
+from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
 from mesh_storage.models.table_names import GO_TABLES, SINCE
 
 ORIGINAL_COLUMNS = {
+    # A column that is added to an existing table has the prefix `mesh_`. The tables below are older than that rule.
+    aggregate.table_name: [
+        column.name
+        for column in table_of(aggregate.model).columns
+        if column in LIBRARY_OBJECTS and (column.primary_key or not column.name.startswith("mesh_"))
+    ]
+    for aggregate in AGGREGATES
+} | {
     table: columns.split()
     for table, columns in {
         "mesh": "mesh_id mesh_name mesh_description allow_join status created updated",

@@ -2,16 +2,17 @@
 
 from collections.abc import Mapping
 
+from mesh_storage.models.aggregates import AGGREGATES
+
+GO_TABLES = (
+    *("mesh", "nodes", "routes", "mesh_messages", "mesh_state", "mesh_node_state"),
+    *("mesh_consensus_log", "mesh_routing_table", "mesh_runtime_config"),
+)
+"""The tables that the legacy Go service also has."""
 SINCE: Mapping[str, str] = {
-    "mesh": "0001",
-    "nodes": "0001",
-    "routes": "0001",
-    "mesh_messages": "0001",
-    "mesh_state": "0001",
-    "mesh_node_state": "0001",
-    "mesh_consensus_log": "0001",
-    "mesh_routing_table": "0001",
-    "mesh_runtime_config": "0001",
+    **dict.fromkeys(GO_TABLES, "0001"),
+    **{aggregate.table_name: aggregate.since for aggregate in AGGREGATES},
+    # These tables have no model.
     "mesh_consensus_log_stale": "0006",
     "mesh_deliveries": "0013",
     "mesh_delivery_lanes": "0013",
@@ -38,6 +39,3 @@ FORMER_VERSION_TABLE = "alembic_version"
 LOG_TABLES = (LOG, EPOCH)
 """The change log tables, added in revision 0010. Backups exclude them, and a restore starts a new change log."""
 TABLES = (*SINCE, VERSION_TABLE, REVISION_TABLE, *LOG_TABLES)
-
-GO_TABLES = tuple(name for name, revision in SINCE.items() if revision == "0001")
-"""The tables that the legacy Go service also has."""

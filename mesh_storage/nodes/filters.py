@@ -1,284 +1,45 @@
-"""Convert named node filters and sort orders, such as `status=` and `"last_seen"`, to listing criteria."""
+"""The filters that every method which selects nodes takes. `listing.py` converts them to SQL."""
 
 from __future__ import annotations
 
-import operator
+import inspect
 from collections.abc import Iterable
-from datetime import timedelta
-from functools import cache
-from hashlib import blake2s
-from typing import Any, Literal, TypeAlias
+from typing import Literal, TypeAlias, TypedDict
 
-import sqlalchemy as sa
-from sqlalchemy import orm
-from sqlalchemy.sql.expression import Grouping
-
-from mesh_storage.models import Node, NodeState
-from mesh_storage.models.column_types import as_status, clamp_timestamp_sql
-from mesh_storage.models.inspection import table_of
-from mesh_storage.nodes import label_sql
-from mesh_storage.nodes.selectors import Selector, parse_selector
-from mesh_storage.orm.criteria_cache import Bound, Rows
-from mesh_storage.orm.keyset import LIMIT, KeysetPosition, Listing
-from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
-from mesh_storage.orm.sql_aliases import internal
-from mesh_storage.postgres.statement import IDENTITIES
-from mesh_storage.postgres.types.timestamps import MAX_TIME, MIN_TIME
-from mesh_storage.tables import pagination, validation
-from mesh_storage.tables.index_access import seek_expression
-
-NODES = model_of(Node)
+from mesh_storage.nodes.selectors import Selector
+from mesh_storage.tables.call_modes import Method
 
 NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
 
-_STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
-_NEVER = sa.literal_column("'-infinity'", sa.DateTime(timezone=True))
-_NAMESAKE = table_of(Node).alias("namesake")
-_HAS_NAMESAKE = (
-    sa.select(sa.true())
-    .where(seek_expression(_NAMESAKE.c.node_name, NODES.columns["name"]), _NAMESAKE.c.node_id != NODES.columns["id"])
-    .order_by(_NAMESAKE.c.node_name)
-    .limit(sa.literal_column("1"))
-    .correlate_except(_NAMESAKE)
-    .scalar_subquery()
-    .is_not(None)
-)
+
+class NodeFilters(TypedDict, total=False):
+    """The keyword arguments that select nodes. A node must match all of them, and one that is None is ignored."""
+
+    mesh_id: str | None
+    """Select the nodes of this mesh."""
+    status: str | Iterable[str] | None
+    """Select nodes with this status, or with one of these statuses. As on the command line, `connected` is short for
+    `STATUS_CONNECTED`."""
+    region_id: str | None
+    """Select the nodes in this region."""
+    name_contains: str | None
+    """Select nodes whose name contains this string, ignoring case. `%` and `_` match literally."""
+    selector: Selector | None
+    """Select nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes' syntax such as
+    `"site in (ams,fra),role=gateway,!retired"`."""
+    lost: bool | None
+    """If True, select the nodes that `node_states.mark_lost` has marked and that have not reported since. If False,
+    select all others, including those that have never reported."""
 
 
-def _join_states(rows: Rows, *of_name: sa.ColumnElement[bool], is_distributed: bool) -> Rows:
-    matches = operator.eq if is_distributed else seek_expression  # Citus joins copies of the rows, without an index.
-    by_id = rows.outerjoin(_STATES[0], matches(_STATES[0].c.node_id, NODES.columns["id"]))
-    return by_id.outerjoin(_STATES[1], sa.and_(matches(_STATES[1].c.node_id, NODES.columns["name"]), *of_name))
-
-
-@cache
-def _join_unambiguous_states(rows: Rows, *, is_distributed: bool) -> Rows:
-    """Join each node to the state under its id and, if no other node has its name, to the state under its name."""
-    return _join_states(rows, ~_HAS_NAMESAKE, is_distributed=is_distributed)
-
-
-@cache
-def with_states(model: ModelInfo[Any], *, is_distributed: bool) -> Rows:
-    """Select each node with the states under its id and its name. The second key is NULL if the name is shared."""
-    key, *columns = _STATES[1].c
-    own_key = sa.case((key.is_not(None) & ~_HAS_NAMESAKE, key)).label(internal("name_key"))
-    joined = _join_states(model.selected, is_distributed=is_distributed)
-    return joined.add_columns(*_STATES[0].c, own_key, *columns)
-
-
-@cache
-def _match_liveness(*, lost: bool, is_distributed: bool, is_only_filter: bool) -> sa.ColumnElement[bool]:
-    """Return the condition that the state which `with_state` yields for a node is, or is not, marked as lost."""
-    by_id, by_name = (state.c for state in _STATES)
-    is_newer = by_id.node_id.is_(None) | (by_name.updated_at > sa.func.coalesce(by_id.updated_at, _NEVER))
-    has_mark = (_is_marked(by_id) | _is_marked(by_name)).is_(True)  # Without one, namesakes make no difference.
-    uses_name = has_mark & by_name.node_id.is_not(None) & is_newer & ~_HAS_NAMESAKE
-    is_lost = sa.case((uses_name, _is_marked(by_name)), else_=_is_marked(by_id))
-    matches = is_lost.is_(True) if lost else is_lost.is_not(True)
-    if is_distributed:
-        # Citus rejects a correlated subquery on the states. NOT IN is avoided, because it cannot be planned as a join.
-        ids = _join_states(sa.select(NODES.columns["id"]), is_distributed=True)
-        return NODES.columns["id"].in_(ids.where(matches).correlate(None))
-    states: Any = sa.select(sa.true()).subquery()
-    for state, key in zip(_STATES, ("id", "name"), strict=True):
-        states = states.outerjoin(state, state.c.node_id == NODES.columns[key])
-    looked_up = sa.select(matches).select_from(states).correlate(NODES.table).scalar_subquery().is_(True)
-    if not (lost and is_only_filter):
-        return looked_up
-    # Few nodes are lost, so one pass over the states saves two lookups for most nodes. An array is always hashed.
-    marked = table_of(NodeState).alias("marked")
-    keys = sa.select(sa.func.unnest(sa.func.array_agg(marked.c.node_id))).where(_is_marked(marked.c))
-    return sa.case((NODES.columns["id"].in_(keys) | NODES.columns["name"].in_(keys), looked_up), else_=sa.false())
-
-
-def _is_marked(state: Any) -> Any:
-    # On Citus, an earlier release's heartbeat does not clear `lost_at`.
-    return state.lost_at >= sa.func.coalesce(state.updated_at, _NEVER)
-
-
-def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:
-    """Return the given names that several nodes have.
-
-    The query selects from the table instead of the model, so that it also counts nodes that loader criteria hide.
-    """
-    name = NODES.columns["name"]
-    return {*session.scalars(sa.select(name).where(name.in_(names)).group_by(name).having(sa.func.count() > 1))}
-
-
-def _time(sql: str) -> sa.Column[Any]:
-    """Return a timestamp expression in the form that the index uses. It is never NULL, and missing values sort last."""
-    return sa.Column(sa.quoted_name(clamp_timestamp_sql(sql), quote=False), sa.DateTime(timezone=True), nullable=False)
-
-
-_ORDERS: dict[str, Any] = {
-    "id": None,
-    "name": Node.name,
-    "created": _time("nodes.created"),
-    "last_seen": _time("greatest(by_id.updated_at, by_name.updated_at)"),
-}
-_SCAN_LIMIT = sa.literal_column("10000", sa.Integer)
-_MICROSECOND = timedelta(microseconds=1)
-
-
-def _is_after_id(condition: Any) -> bool:
-    comparison: Any = condition.element if condition.__class__ is Grouping else condition
-    return getattr(comparison, "operator", None) is operator.gt and comparison.left.compare(Node.id.expression)
-
-
-def _check_status(status: str | Iterable[str] | None) -> tuple[dict[str, Any], list[str]]:
-    """Return the filter as a cursor records it, and the stored values that match it."""
-    if status is None:
-        return {}, []
-    values = [status] if isinstance(status, str) else validation.many("status", status)
-    given = sorted({validation.text("status", value, 255) for value in values})
-    filters: dict[str, Any] = {"status": given[0]} if isinstance(status, str) else {"statuses": given}
-    # The given spelling still matches, because an application may have relaxed the column's constraint.
-    return filters, sorted({*given, *map(as_status, given)})
-
-
-class NodeListing(Listing[M]):
-    """A listing of the nodes that match all of the given filters."""
-
-    def __init__(  # noqa: PLR0917 - the filters are in the order of the repository's methods
-        self,
-        model: ModelInfo[M],
-        criteria: Iterable[Any],
-        order_by: Any,
-        mesh_id: str | None = None,
-        status: str | Iterable[str] | None = None,
-        region_id: str | None = None,
-        name_contains: str | None = None,
-        selector: Selector | None = None,
-        *,
-        lost: bool | None = None,
-        selected: Rows | None = None,
-        is_paged: bool = True,
-        is_distributed: bool = False,
-    ) -> None:
-        self.criteria = [*criteria]
-        self._is_distributed = is_distributed
-        own_criteria = self.criteria[:]
-        filters, statuses = _check_status(status)
-        ids = {"region_id": region_id, "mesh_id": mesh_id}
-        filters |= {name: validation.text(name, value) for name, value in ids.items() if value is not None}
-        values = {name: [value] for name, value in filters.items() if name in ids}
-        values |= {} if status is None else {"status": statuses}
-        if name_contains is not None:
-            filters["name_contains"] = validation.text("name_contains", name_contains, 255, empty=True)
-            part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
-            self.criteria.append(sa.func.strpos(sa.func.lower(Node.name).collate("C"), part) > sa.literal_column("0"))
-        requirements = [] if selector is None else parse_selector(selector)
-        if requirements:
-            filters["selector"] = sorted(map(repr, map(tuple, requirements)))
-            self.criteria += label_sql.build_criteria(requirements)
-        if lost is not None:
-            filters["lost"] = validation.flag("lost", lost)
-            is_only_filter = len(filters) == 1 and not own_criteria
-            self.criteria.append(
-                _match_liveness(lost=lost, is_distributed=is_distributed, is_only_filter=is_only_filter)
-            )
-        self._uses_label_index = label_sql.uses_index(requirements)
-        self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
-        if self._named not in _ORDERS:
-            self._named = None
-        indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
-        # For a selector that no index supports, reading the nodes in sort order is the best plan.
-        narrowing = set(filters) if self._uses_label_index else filters.keys() - {"selector"}
-        if len(statuses) > 1:
-            narrowing.add("statuses")
-        # On Citus, `_part` would evaluate the subquery of `lost` as a column, which takes quadratic time.
-        self._may_walk_far = lost is None and not indexed.get(self._named or "", narrowing).issuperset(narrowing)
-        narrowing.discard("lost")
-        has_index = len(narrowing) <= 1 and narrowing <= indexed.get(self._named or "", set())
-        # Criteria of the caller can use that index only if they select by its sort key.
-        is_keyed = not narrowing and self._named in ("id", "name") and model.is_keyed(own_criteria, self._named)
-        continues = self._named == "id" and all(map(_is_after_id, own_criteria))
-        self._by_index = bool(self._named) and has_index and (is_keyed or continues or not own_criteria)
-        self._counts_by_index = self._by_index or not own_criteria  # A count has no sort order that could mislead.
-        self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
-        for name, allowed in values.items():
-            column = NODES.columns[name]
-            matches = seek_expression if self._by_index else operator.eq
-            self.criteria.append(matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed))
-        joined = self._join_last_seen(model.selected) if self._named == "last_seen" else selected
-        super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
-        self._unfiltered_order = None if filters else self._order
-        self._order = repr((self._named or self._order, filters))
-
-    def count(self) -> Bound:
-        """Return the query for the number of matching nodes."""
-        form = self._expressions.form
-        kind = "count", self._by_index, self._counts_by_index
-        if kind not in self._pages:
-            rows = self.model.selected.where(*self._expressions.conditions(self.model.selected))
-            counted = rows.with_only_columns(sa.true()).order_by(*self._leading).subquery()
-            query = sa.select(sa.func.count()).select_from(counted)
-            self._pages[kind] = self.model.query(query, form, by_index=self._counts_by_index)
-        return self._pages[kind].bound({IDENTITIES: None}, form)
-
-    def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
-        """Return the query for a list. The first nodes that match a selector are read like a page; see `_part`."""
-        if self._uses_label_index and self._may_walk_far and limit and not offset and not for_update:
-            return self.page(None, limit)
-        return super().rows(limit, for_update, offset=offset, is_ordered=is_ordered)
-
-    def after(self, cursor: str) -> KeysetPosition:
-        """Decode a pagination cursor into a sort key. Cursors from earlier releases are also accepted."""
-        position = pagination.decode(cursor)
-        kinds = [*map(type, position)]
-        is_marked = position[0] == blake2s(self._order.encode(), digest_size=6).hexdigest()
-        if self._named == "id" and kinds == [str]:
-            return position
-        if self._named == "name" and is_marked and kinds == [str, str]:
-            return position[1], "z" * 11  # This value sorts after every node id.
-        if self._named in ("created", "last_seen") and is_marked and kinds == [str, int, str]:
-            time = (
-                MIN_TIME
-                + validation.integer("after", position[1], 0, (MAX_TIME - MIN_TIME) // _MICROSECOND) * _MICROSECOND
-            )
-            return time.isoformat(), position[2]
-        return super().after(cursor)
-
-    def _accepted_marks(self, place: KeysetPosition) -> list[str]:
-        """Return the checksums that a valid cursor may have.
-
-        The second checksum matches the cursors that `uow.repository` returned for a node class in earlier releases.
-        """
-        return [self._mark(place), self._mark(place, self._unfiltered_order)]
-
-    def _entities(self) -> Rows:
-        return self._join_last_seen(self.model.entities) if self._named == "last_seen" else self.model.entities
-
-    def _join_last_seen(self, rows: Rows) -> Rows:
-        return _join_unambiguous_states(rows, is_distributed=self._is_distributed)
-
-    def _sort(self, rows: Rows, order: list[Any]) -> Rows:
-        """Sort by the columns of the filter's index. Within a mesh, a name is unique without the id."""
-        return rows.order_by(*self._leading, order[0]) if self._leading else rows.order_by(*order)
-
-    def _is_by_index(self) -> bool:
-        return self._by_index
-
-    def _is_plain(self) -> bool:
-        return False
-
-    def _purpose(self) -> object:
-        return self._may_walk_far, self._by_index
-
-    def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
-        """Build the query for one page. If no index covers both the sort order and the filters, use two steps.
-
-        The first step scans the next 10,000 nodes in sort order. If too few of those nodes match, the second step finds
-        all matching nodes and sorts them. The ORDER BY of the second step is written so that it cannot use an index.
-        """
-        if not self._may_walk_far:
-            return super()._part(rows, conditions, order)
-        if self._named == "id":  # A direct `with_state` continues with `Node.id > last`, so the scan must start there.
-            rows = rows.where(*filter(_is_after_id, conditions))
-        matches = sa.and_(*conditions)
-        ahead = rows.add_columns(matches.label(internal("matches"))).order_by(*order).limit(_SCAN_LIMIT).subquery()
-        near = sa.select(*list(ahead.c)[:-1]).where(ahead.c[internal("matches")]).limit(LIMIT).cte()
-        enough = sa.select(sa.func.count() == LIMIT).select_from(near).scalar_subquery()
-        far = rows.where(matches, ~enough).order_by(matches, *order).limit(LIMIT)
-        return sa.union_all(near.select().where(enough), far)
+def takes_filters(method: Method) -> Method:
+    """Spell out `**filters` in a method's signature, for `help()`, mocks and the reference."""
+    signature = inspect.signature(method)
+    self, criteria, *options, _ = signature.parameters.values()
+    filters = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=hint.__forward_arg__)
+        for name, hint in NodeFilters.__annotations__.items()
+    ]
+    vars(method)["__signature__"] = signature.replace(parameters=[self, criteria, *filters, *options])
+    return method

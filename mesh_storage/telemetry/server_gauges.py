@@ -12,8 +12,7 @@ import psycopg
 
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX
-from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
-from mesh_storage.models.inspection import table_of
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.postgres import index_plans
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.engine_options import connect_before
@@ -28,21 +27,8 @@ _MAX_RECEIVERS = 10_000
 _TIMEOUT_S = 2.0
 """The maximum time, in seconds, that one metrics collection waits for the server, including connecting."""
 
-COLLECTIONS = {
-    "meshes": table_of(Mesh).name,
-    "nodes": table_of(Node).name,
-    "routes": table_of(Route).name,
-    "messages": table_of(Message).name,
-    "state": table_of(StateEntry).name,
-    "node_states": table_of(NodeState).name,
-    "consensus_log": table_of(LogEntry).name,
-    "routing_table": table_of(RoutingEntry).name,
-    "runtime_config": table_of(ConfigEntry).name,
-}
-"""Maps the name of each single-table repository to its table."""
-_HOT = ("state", "node_states", "routing_table", "runtime_config")
-"""The repositories that update the same rows frequently."""
-_TABLES = f"unnest(ARRAY[{', '.join(repr(COLLECTIONS[name]) for name in _HOT)}]) AS name, to_regclass(name) AS id"
+_HOT = [aggregate.table_name for aggregate in AGGREGATES if aggregate.is_hot]
+_TABLES = f"unnest(ARRAY{_HOT}) AS name, to_regclass(name) AS id"
 
 _CLAIMABLE = "SELECT receiver, available_at FROM mesh_deliveries WHERE state IN ('queued', 'leased')"
 # Emulate a skip scan that reads one index entry per receiver. The first index entry of a receiver is its delivery with

@@ -10,13 +10,14 @@ from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
 
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
 from mesh_storage.telemetry.instruments import Instruments
 from mesh_storage.telemetry.series import Series
-from mesh_storage.telemetry.server_gauges import COLLECTIONS
 
-_MULTI_TABLE_OPERATIONS = {"nodes.with_state": (COLLECTIONS["nodes"], COLLECTIONS["node_states"])}
+_TABLES = {aggregate.name: aggregate.table_name for aggregate in AGGREGATES}
+_MULTI_TABLE_OPERATIONS = {"nodes.with_state": (_TABLES["nodes"], _TABLES["node_states"])}
 """The operations that access more than one table, with the tables that they access."""
 _OUTCOMES = {"no": "rolled_back", "unknown": "unknown", "locally": "committed_locally"}
 
@@ -37,7 +38,7 @@ class ObservedMethod:
 
     def __init__(self, source: SpanSource, repository: str, method: str) -> None:
         self.name = f"{repository}.{method}"
-        of_repository = () if repository in ("changes", "maintenance") else (COLLECTIONS.get(repository, repository),)
+        of_repository = () if repository in ("changes", "maintenance") else (_TABLES.get(repository, repository),)
         collections = _MULTI_TABLE_OPERATIONS.get(self.name, of_repository)
         self.attributes = source.attributes | {"db.operation.name": self.name}
         if len(collections) == 1:

@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.column_types import as_status
+from mesh_storage.models.inspection import LABELS, LIBRARY_OBJECTS
 from mesh_storage.tables import validation
 from mesh_storage.tables.labels import check_labels
 from mesh_storage.topology.records import Kind
@@ -28,6 +29,8 @@ _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}([.,' \xa0\u202f])\d{3}(?:\1\d{3})*(?:(
 _AMBIGUOUS = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}", re.ASCII)
 """Matches a number such as 1,250, in which the mark can separate either thousands or decimals."""
 _MAX_NUMBER_LENGTH = 1000
+_NOT_ATTRIBUTES = {"created", "updated", "version", "mesh_id", "source_node_id", "target_node_id", LABELS}
+"""The table columns that each database assigns itself, or that `COLUMNS` represents in another form."""
 
 
 class Column(NamedTuple):
@@ -120,8 +123,16 @@ def _column(name: str, column: sa.Column[Any], stored_name: str | None = None) -
     )
 
 
-def _attributes(model: Any, *names: str) -> dict[str, Column]:
-    return {name: _column(name, model.__mapper__.columns[name]) for name in names}
+def _attributes(model: Any, *first: str) -> dict[str, Column]:
+    """Return the model's exported attributes. Those in `first` come first, and the others follow in table order."""
+    columns = model.__mapper__.columns
+    exported = [
+        name
+        for name, column in columns.items()
+        if column in LIBRARY_OBJECTS and not column.info.get("not_exported")
+        if not column.primary_key and column.name not in _NOT_ATTRIBUTES
+    ]
+    return {name: _column(name, columns[name]) for name in (*first, *exported)}
 
 
 def _references(model: Any, *names: str) -> dict[str, Column]:
@@ -151,13 +162,11 @@ def is_labels(value: Any) -> bool:
 
 _LABELS = Column("labels", "mesh_labels", dict, None, is_required=False, is_nullable=False, check=_parse_labels)
 ATTRIBUTES: dict[Kind, dict[str, Column]] = {
-    "meshes": _attributes(Mesh, "name", "description", "allow_join", "status", "public_key"),
-    "nodes": _attributes(
-        Node, "name", "ip_address", "port", "status", "description", "platform", "version", "region_id", "public_key"
-    ),
-    "routes": _attributes(Route, "bidirectional", "latency_ms", "bandwidth_mbps", "cost", "status"),
+    "meshes": _attributes(Mesh),
+    "nodes": _attributes(Node, "name", "ip_address", "port", "status"),
+    "routes": _attributes(Route),
 }
-"""The columns that are attributes of the models. The hash of a mesh's join key is deliberately missing."""
+"""The columns that are attributes of the models."""
 COLUMNS: dict[Kind, dict[str, Column]] = {
     "meshes": ATTRIBUTES["meshes"],
     "nodes": ATTRIBUTES["nodes"] | _references(Mesh, "mesh") | {"labels": _LABELS},

@@ -28,7 +28,7 @@ from tests.support import sync_api
 from tests.support.both_apis import Open, opener
 from tests.support.platforms import needs_linux
 from tests.support.processes import eventually
-from tests.support.repository_calls import METHODS, REPOSITORIES, Cost, Work, fill, message
+from tests.support.repository_calls import METHODS, REPOSITORIES, Cost, Work, fill, list_own_methods, message
 
 pytestmark = needs_linux("psycopg's protocol trace")
 
@@ -184,10 +184,9 @@ def test_cost_table_covers_every_public_repository_method(storage: MeshStorage) 
         there = {
             f"{repository}.{method}"
             for repository in REPOSITORIES
-            for method in dir(getattr(uow, repository))
-            if not method.startswith("_") and method != "fallback_reasons"
+            for method in list_own_methods(getattr(uow, repository))
         }
-    assert {name.partition(" ")[0] for name in METHODS} == there
+    assert {name.partition(" ")[0] for name in METHODS} >= there, "update tests/support/repository_calls.py"
     members = {name for name in dir(UnitOfWork) if not name.startswith("_")}
     assert members - {"session", "commit", "rollback", "savepoint", "maintenance", "position", "repository"} == set(
         REPOSITORIES

@@ -6,7 +6,9 @@ from typing import Any
 
 from psycopg.types.json import Jsonb
 
-from mesh_storage.models import table_names
+from mesh_storage.models import Base, table_names
+from mesh_storage.models.inspection import LIBRARY_OBJECTS
+from mesh_storage.models.name_collisions import ORIGINAL_COLUMNS
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from tests.support import schema_helpers
 from tests.support.schema_helpers import Connection
@@ -176,10 +178,6 @@ _VALUES: dict[str, Any] = {
 }
 
 TABLES = tuple(name for name, since in table_names.SINCE.items() if since == "0001")
-_LATER = (
-    "'mesh_public_key', 'mesh_join_key_hash', 'version', 'expires_at', 'queued', 'lost_at', 'set_aside_at', 'data', "
-    "'mesh_labels'"
-)
 OTHER_TABLES = ("regions", "billing", "inventory")
 
 
@@ -208,14 +206,21 @@ STALE = [(0, 1), (1, 3), (2, 3)]
 """The (term, index) of each log entry that is superseded by an entry with a higher term."""
 
 
+def list_later_columns(table: str, *kept: str) -> str:
+    """Return an SQL array of the columns that revisions have added to a table, except for those in `kept`."""
+    if table not in TABLES:
+        return "ARRAY[]::text[]"
+    later = {column.name for column in Base.metadata.tables[table].columns if column in LIBRARY_OBJECTS}
+    return f"ARRAY{sorted(later - {*ORIGINAL_COLUMNS[table], *kept})}::text[]"
+
+
 def rows(url: str) -> dict[str, list[tuple[Any, ...]]]:
     """Return all rows as JSON, without columns added by later revisions and including archived stale log entries."""
     found = {}
     for table in (*TABLES, *OTHER_TABLES):
-        its_mesh = "mesh_id" if table == "nodes" else ""
-        query = f"SELECT to_jsonb(t) - ARRAY[{_LATER}] - '{its_mesh}' FROM {table} AS t"
+        query = f"SELECT to_jsonb(t) - {list_later_columns(table)} FROM {table} AS t"
         if table == "mesh_consensus_log" and exists(url, "mesh_consensus_log_stale"):
-            query += f" UNION ALL SELECT to_jsonb(t) - ARRAY[{_LATER}] FROM mesh_consensus_log_stale AS t"
+            query += " UNION ALL SELECT to_jsonb(t) - 'set_aside_at' FROM mesh_consensus_log_stale AS t"
         # A later revision adds a time zone to the timestamps.
         in_utc = f"SELECT replace(row::text, '+00:00', '') FROM ({query}) AS found (row)"
         found[table] = sorted(schema_helpers.rows(f"{url}&options=-ctimezone%3DUTC", in_utc))

@@ -16,6 +16,7 @@ import pytest
 from alembic.script import ScriptDirectory
 
 from mesh_storage import ConfigurationError, backup, schema
+from mesh_storage.backup import overwriting
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.testing import Databases
 from tests.schema import legacy
@@ -95,17 +96,23 @@ def test_threads_can_upgrade_separate_databases_concurrently(
         assert [legacy.structure(url) for url in urls] == [legacy.structure(mesh_storage_url)] * 4
 
 
-def test_migration_triggers_match_those_created_by_repair_and_restore(mesh_storage_url: str) -> None:
+def test_restore_creates_the_triggers_of_each_revision(mesh_storage_databases) -> None:
     definitions = """
-        SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = current_schema()::regnamespace
+        SELECT concat(pg_get_functiondef(oid), proacl) FROM pg_proc
+        WHERE pronamespace = current_schema()::regnamespace AND proname <> 'mesh_delivery_hint'
         UNION ALL SELECT pg_get_triggerdef(oid) || tgenabled::text FROM pg_trigger WHERE NOT tgisinternal ORDER BY 1
     """
-    migrated = rows(mesh_storage_url, definitions)
-    with psycopg.connect(mesh_storage_url) as connection:
-        for statement in (*library_triggers.all_triggers(), *library_triggers.triggers_of_lost_nodes()):
-            connection.execute(statement.encode())
-    assert len(migrated) > 30
-    assert rows(mesh_storage_url, definitions) == migrated, "a change of a trigger needs a revision"
+    drop = "SELECT DISTINCT format('DROP FUNCTION %s CASCADE', tgfoid::regproc) FROM pg_trigger WHERE NOT tgisinternal"
+    with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url, autocommit=True) as connection:
+        for revision in (revision for revision in schema.revisions() if revision >= library_triggers.SINCE):
+            schema.upgrade(url, revision)
+            migrated = rows(url, definitions)
+            for (statement,) in rows(url, drop):
+                connection.execute(statement)
+            overwriting.begin_log(connection, revision, created=True)
+            assert rows(url, definitions) == migrated, revision
+        schema.repair(url)
+        assert rows(url, definitions) == migrated
 
 
 def test_revision_chain_matches_migration_file_order() -> None:

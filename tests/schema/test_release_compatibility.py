@@ -11,6 +11,7 @@ import pytest
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, Message, SchemaMismatchError, backup, schema
 from mesh_storage.models import table_names
 from mesh_storage.testing import Databases, NodeFactory
+from tests.schema.legacy import list_later_columns
 from tests.support.schema_helpers import execute, rows, run_alembic, server
 
 LATER, LATEST = "9998", "9999"
@@ -148,14 +149,12 @@ def fill(url: str) -> None:
         uow.node_states.put(node.id, {"status": "active"})
 
 
-NEW_COLUMNS = "mesh_id, version, expires_at, queued, lost_at, data, mesh_labels"
-
-
 def contents(url: str) -> dict[str, list[tuple[object, ...]]]:
     return {
         table: rows(
             url,
-            f"SELECT to_jsonb(t) - '{{{NEW_COLUMNS}}}'::text[] FROM {table} AS t ORDER BY 1",
+            f"SELECT to_jsonb(t) - {list_later_columns(table, 'mesh_public_key', 'mesh_join_key_hash')} "
+            f"FROM {table} AS t ORDER BY 1",
         )
         for table, since in table_names.SINCE.items()
         if since <= "0006"

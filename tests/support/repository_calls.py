@@ -6,13 +6,19 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeAlias
 
-from mesh_storage import Delivery, Mesh, Message, Node, Route, UnitOfWork
+from mesh_storage import Delivery, Mesh, Message, ModelRepository, Node, Route, RouteRepository, UnitOfWork
+from mesh_storage.models.aggregates import AGGREGATES
 
 Work: TypeAlias = Callable[[UnitOfWork], Any]
-REPOSITORIES = (
-    *("meshes", "nodes", "routes"),
-    *("messages", "state", "node_states", "consensus_log", "routing_table", "runtime_config", "changes"),
-)
+REPOSITORIES = (*(aggregate.name for aggregate in AGGREGATES), "changes")
+
+
+def list_own_methods(repository: object) -> set[str]:
+    """Return the public methods that need a case. Those of `ModelRepository` need one only for `uow.routes`."""
+    kind = type(repository)
+    public = {name for name in dir(kind) if not name.startswith("_") and name != "fallback_reasons"}
+    inherited = {name for name in public if getattr(kind, name) is getattr(ModelRepository, name, None)}
+    return public if kind is RouteRepository else public - inherited
 
 
 class Cost(NamedTuple):

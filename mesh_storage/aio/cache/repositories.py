@@ -17,7 +17,7 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.cache.change_tracker import CachedRead
 from mesh_storage.cache.encoding import Encoding
-from mesh_storage.changefeed.types import AGGREGATES
+from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import NotFoundError
 from mesh_storage.kv.prefix_range import key_range
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
@@ -34,7 +34,7 @@ class AsyncCachedRepository(Generic[M]):
         self._reader = reader
         self._name = name
         self._repository = repository
-        self._aggregate = AGGREGATES[name]
+        self._aggregate = WATCHABLE[name]
         self._encoding: Encoding[M] = Encoding(self._aggregate)
 
     async def find(self, key: str) -> M | None:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import builtins
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
-from mesh_storage.changefeed.types import AGGREGATES
+from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
-from mesh_storage.nodes.filters import NODES, NodeListing, NodeOrder, ambiguous_names, with_states
-from mesh_storage.nodes.selectors import Selector
+from mesh_storage.nodes.filters import NodeFilters, NodeOrder, takes_filters
+from mesh_storage.nodes.listing import NODES, NodeListing, ambiguous_names, with_states
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
@@ -26,7 +26,7 @@ from mesh_storage.orm.write_values import preparer_of
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.types.timestamps import MIN_TIME
 from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import reads
+from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.labels import check_keys, check_labels
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
@@ -150,78 +150,53 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         return keys, False
 
     @reads
+    @takes_filters
     async def list(
         self,
         *criteria: Criterion,
-        mesh_id: str | None = None,
-        status: str | Iterable[str] | None = None,
-        region_id: str | None = None,
-        name_contains: str | None = None,
-        selector: Selector | None = None,
-        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         limit: int | None = None,
         offset: int = 0,
         for_update: ForUpdate = False,
+        **filters: Unpack[NodeFilters],
     ) -> builtins.list[NodeT]:
         """Return up to `limit` nodes that match the filters of `page`, in one statement.
 
         `offset` skips that many nodes first, and `for_update` locks the rows.
         """
-        listing = self._build_listing(
-            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost, is_paged=False
-        )
+        listing = self._build_listing(criteria, order_by, filters, is_paged=False)
         return await self._list(listing, load, limit, for_update, offset=offset)
 
     @reads
+    @takes_filters
     async def first(
         self,
         *criteria: Criterion,
-        mesh_id: str | None = None,
-        status: str | Iterable[str] | None = None,
-        region_id: str | None = None,
-        name_contains: str | None = None,
-        selector: Selector | None = None,
-        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         for_update: ForUpdate = False,
+        **filters: Unpack[NodeFilters],
     ) -> NodeT | None:
         """Return the first node that `list` returns, or None."""
-        listing = self._build_listing(
-            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost, is_paged=False
-        )
+        listing = self._build_listing(criteria, order_by, filters, is_paged=False)
         return next(iter(await self._list(listing, load, 1, for_update)), None)
 
     @reads
+    @takes_filters
     async def page(
         self,
         *criteria: Criterion,
-        mesh_id: str | None = None,
-        status: str | Iterable[str] | None = None,
-        region_id: str | None = None,
-        name_contains: str | None = None,
-        selector: Selector | None = None,
-        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         after: str | None = None,
         limit: int = 100,
+        **filters: Unpack[NodeFilters],
     ) -> Page[NodeT]:
         """Return up to `limit` (at most 10,000) nodes in the given order, starting after the cursor `after`.
 
         Args:
             criteria: Conditions on node attributes, such as `Node.port == 8443`.
-            mesh_id: List only the nodes of this mesh.
-            status: List only nodes with this status, or with one of these statuses. As on the command line,
-                `connected` is short for `STATUS_CONNECTED`.
-            region_id: List only the nodes in this region.
-            name_contains: List only nodes whose name contains this string, ignoring case. `%` and `_` match literally.
-            selector: List only nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes'
-                syntax such as `"site in (ams,fra),role=gateway,!retired"`.
-            lost: If True, list only the nodes that `node_states.mark_lost` has marked and that have not reported
-                since. If False, list all others, including those that have never reported.
             order_by: Expressions such as `Node.created.desc()`, attribute names such as `created` (oldest first), or
                 `last_seen`. `last_seen` sorts by the time of the node's last state update, oldest first, with nodes
                 that have no state last. Sorting by `last_seen` reads all nodes and states. With that sort order, a node
@@ -229,70 +204,64 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             load: Relationships to load eagerly, each with one additional statement.
             after: The cursor from a previous page with the same sort order and filters.
             limit: The maximum number of nodes to return.
+            filters: Any of the `NodeFilters`, such as `status="connected"`.
 
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        listing = self._build_listing(
-            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
-        )
-        return await self._page(listing, load, after, limit)
+        return await self._page(self._build_listing(criteria, order_by, filters), load, after, limit)
 
     @reads
+    @takes_filters
     def stream(
         self,
         *criteria: Criterion,
-        mesh_id: str | None = None,
-        status: str | Iterable[str] | None = None,
-        region_id: str | None = None,
-        name_contains: str | None = None,
-        selector: Selector | None = None,
-        lost: bool | None = None,
         order_by: NodeOrder | OrderBy = "id",
         load: Load = (),
         batch_size: int = 1000,
+        **filters: Unpack[NodeFilters],
     ) -> AsyncGenerator[NodeT, None]:
         """Yield all nodes that `page` lists, with at most `batch_size` in memory."""
-        listing = self._build_listing(
-            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
-        )
-        return self._stream(listing, load, batch_size)
+        return self._stream(self._build_listing(criteria, order_by, filters), load, batch_size)
 
     @reads
+    @takes_filters
     async def count(
-        self,
-        *criteria: Criterion,
-        mesh_id: str | None = None,
-        status: str | Iterable[str] | None = None,
-        region_id: str | None = None,
-        name_contains: str | None = None,
-        selector: Selector | None = None,
-        lost: bool | None = None,
-        order_by: NodeOrder | OrderBy = "id",
+        self, *criteria: Criterion, order_by: NodeOrder | OrderBy = "id", **filters: Unpack[NodeFilters]
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
-        listing = self._build_listing(
-            criteria, order_by, mesh_id, status, region_id, name_contains, selector, lost=lost
-        )
+        listing = self._build_listing(criteria, order_by, filters)
         if self._needs_session(READS):
             return await super().count(*listing.criteria)
         return int((await self._transaction.fetch_all(*listing.count()))[0][0])
 
     @reads
-    async def exists(self, *criteria: Criterion, selector: Selector | None = None, lost: bool | None = None) -> bool:
-        """Return whether any node matches all criteria, the label selector and `lost`."""
-        if selector is None and lost is None:
+    @takes_filters
+    async def exists(self, *criteria: Criterion, **filters: Unpack[NodeFilters]) -> bool:
+        """Return whether any node matches all criteria and the filters of `page`."""
+        if not filters:
             return await super().exists(*criteria)
-        return await self.first(*criteria, selector=selector, lost=lost) is not None
+        return bool(await self._list(self._build_listing(criteria, "id", filters, is_paged=False), (), 1, False))
+
+    @autocommits
+    @takes_filters
+    async def update_many(self, *criteria: Criterion, values: Mapping[Any, Any], **filters: Unpack[NodeFilters]) -> int:
+        """Set `values` on the matching nodes, and return their number. At least one criterion or filter is required."""
+        return await super().update_many(*criteria, *self._build_criteria(filters), values=values)
+
+    @autocommits
+    @takes_filters
+    async def delete_many(self, *criteria: Criterion, **filters: Unpack[NodeFilters]) -> int:
+        """Delete the matching nodes, and return their number. At least one criterion or filter is required."""
+        return await super().delete_many(*criteria, *self._build_criteria(filters))
+
+    def _build_criteria(self, filters: NodeFilters) -> Sequence[Criterion]:
+        return self._build_listing((), None, filters, is_paged=False).criteria if filters else ()
 
     @reads
+    @takes_filters
     def with_state(
-        self,
-        *criteria: Criterion,
-        mesh_id: str | None = None,
-        selector: Selector | None = None,
-        lost: bool | None = None,
-        batch_size: int = 1000,
+        self, *criteria: Criterion, batch_size: int = 1000, **filters: Unpack[NodeFilters]
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         """Yield each matching node with its runtime state (None if it has none), in id order.
 
@@ -300,7 +269,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         that is stored under a name is ignored while several nodes have that name.
         """
         selected = with_states(self._model, is_distributed=self._transaction.pool.is_distributed)
-        listing = self._build_listing(criteria, None, mesh_id=mesh_id, selector=selector, lost=lost, selected=selected)
+        listing = self._build_listing(criteria, None, filters, selected=selected)
         return self._with_states(listing, validation.integer("batch_size", batch_size, 1, MAX_ROWS))
 
     async def _with_states(
@@ -345,7 +314,7 @@ def _has_id(node: object) -> bool:
 
 
 def _joined_states(model: ModelInfo[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
-    of_states = AGGREGATES["node_states"]
+    of_states = WATCHABLE["node_states"]
     start = len(model.selected.selected_columns)
     width = len(of_states.names)
     state_rows = [row[begin : begin + width] for begin in (start, start + width) for row in rows if row[begin]]

@@ -10,6 +10,15 @@ SHARD_GUARD = "0036"
 """The revision that has the current definition of the guard for direct writes to shards."""
 DELIVERY_HINT = "0035"
 """The revision that has the current definition of the function that wakes the long polls of all tenants."""
+_FIRST_WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
+_TRIGGER_PARTS = {
+    "0010": ("log", *_FIRST_WATCHED),
+    "0015": ("functions",),
+    "0016": ("functions", *_FIRST_WATCHED, "mesh_changes_epoch", "mesh_changes", "mesh_deliveries"),
+    **dict.fromkeys(("0012", "0018", "0021", "0030", "0031"), ("upgrade",)),
+    "0035": ("trigger",),
+}
+"""The parts that define the change log and the triggers. In all later revisions, that part is named `triggers`."""
 
 
 def read(revision: str, part: str) -> list[str]:
@@ -21,3 +30,9 @@ def read(revision: str, part: str) -> list[str]:
 def read_current(revision: str) -> list[str]:
     """Return the statements that define a revision's functions as the head revision has them."""
     return read(revision, "upgrade") + (read("0038", "upgrade") if revision == WORKER_FUNCTIONS else [])
+
+
+def read_triggers(revision: str) -> list[str]:
+    """Return the statements that create the change log and the triggers, as the migrations up to a revision do."""
+    applied = sorted(path.stem for path in (script_location() / "sql").glob("*.sql") if path.stem <= revision)
+    return [sql for name in applied for part in _TRIGGER_PARTS.get(name, ("triggers",)) for sql in read(name, part)]

@@ -10,7 +10,7 @@ The triggers also fire for rows written by a logical replication subscription. A
 that is larger than the version it arrived with. The change log and its epoch are local to each database and are never
 replicated from another database.
 
-`repair` and `restore` create the triggers from this module, in the current schema. Revisions use frozen copies in
+`repair` creates the triggers from this module, in the current schema. Revisions and restores use frozen copies in
 alembic/sql, so any change here also needs a new revision.
 """
 
@@ -80,40 +80,6 @@ def advance_sequence_sql(sequence: str) -> str:
     every value used so far, because allocating one value takes more than a microsecond.
     """
     return f"SELECT setval('{sequence}', greatest(last_value, {_TIME})) FROM {sequence}"
-
-
-def install() -> Iterator[str]:
-    """Yield the statements that create the change log and the triggers in the current schema."""
-    yield f"CREATE SEQUENCE IF NOT EXISTS {SEQUENCE} AS bigint"
-    yield advance_sequence_sql(SEQUENCE)
-    yield f"""
-        CREATE TABLE IF NOT EXISTS {LOG} (
-            xid bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
-            number bigint NOT NULL,
-            aggregate text NOT NULL,
-            key text NOT NULL,
-            changed_at timestamptz NOT NULL DEFAULT now(),
-            CONSTRAINT {LOG}_pkey PRIMARY KEY (xid, number)
-        )
-    """
-    yield f"""
-        CREATE TABLE IF NOT EXISTS {EPOCH} (
-            id boolean NOT NULL DEFAULT true,
-            epoch uuid NOT NULL DEFAULT gen_random_uuid(),
-            compacted bigint NOT NULL DEFAULT 0,
-            CONSTRAINT {EPOCH}_pkey PRIMARY KEY (id),
-            CONSTRAINT {EPOCH}_id_check CHECK (id)
-        )
-    """
-    yield f"INSERT INTO {EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING"
-    yield from all_triggers()
-
-
-def all_triggers() -> Iterator[str]:
-    """Yield the statements that create or replace all triggers and their functions."""
-    yield from functions()
-    for table in TRIGGERED:
-        yield from triggers(table)
 
 
 def triggers(table: str) -> Iterator[str]:
@@ -215,7 +181,7 @@ def functions() -> Iterator[str]:
     forget = f"UPDATE {{schema}}.{EPOCH} SET epoch = pg_catalog.gen_random_uuid()"
     yield _function("mesh_changes_lost", f"{forget}; RETURN NULL;")
     for table in WATCHED:
-        yield _log(table)
+        yield define_log_function(table)
     yield from _functions_of_copies()
     yield _log_change()
 
@@ -295,7 +261,7 @@ def _log_change() -> str:
     )
 
 
-def _log(table: str) -> str:
+def define_log_function(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
     An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
