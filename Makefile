@@ -96,6 +96,7 @@ lint: install ## Check formatting and lint rules, and check that generated files
 	$(BIN)/python tools/exports.py --check
 	$(BIN)/python tools/derive.py --check
 	$(BIN)/python tools/reference.py --check
+	$(BIN)/python -m tools.private_apis
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 

@@ -15,6 +15,7 @@ from alembic.util import CommandError
 from sqlalchemy.dialects.postgresql import DOMAIN
 
 from mesh_storage import schema
+from mesh_storage.adapters.alembic import get_command, get_options
 from mesh_storage.errors import ConflictError, MeshStorageError
 from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
@@ -90,12 +91,11 @@ OPTIONS: dict[str, Any] = {
 
 def changes_revision() -> bool:
     """Return whether the command changes the revision: upgrade, downgrade or stamp."""
-    return "destination_rev" in context.get_context().opts
+    return "destination_rev" in get_options(context.get_context())
 
 
 def upgrades() -> bool:
-    command = context.get_context().opts.get("fn")
-    return changes_revision() and getattr(command, "__name__", "") not in {"downgrade", "do_stamp"}
+    return changes_revision() and get_command(context.get_context()) not in {"downgrade", "stamp", "do_stamp"}
 
 
 def is_of_newer_release(location: table_lookup.Location) -> bool:
@@ -119,7 +119,7 @@ def begin(revision: str | None) -> None:
 
 def commit(connection: sqlalchemy.Connection) -> None:
     """Commit, unless the transaction belongs to the caller."""
-    if not context.get_context().opts.get("in_callers_transaction"):
+    if not get_options(context.get_context()).get("in_callers_transaction"):
         connection.commit()
 
 

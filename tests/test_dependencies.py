@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import tomllib
+from collections.abc import Iterator
 from functools import reduce
 from importlib import import_module
 from importlib.metadata import packages_distributions
+from inspect import signature
 from itertools import chain
 from pathlib import Path
 
 import pytest
+from alembic.config import Config
+from alembic.runtime.environment import EnvironmentContext
+from alembic.runtime.migration import MigrationContext
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from sqlalchemy import inspect
@@ -18,25 +26,42 @@ from sqlalchemy.orm import InstanceState
 
 from mesh_storage import Node
 from mesh_storage.embedded.server import programs
+from tools import private_apis
 
 ROOT = Path(__file__).parent.parent
 
 USED = {
-    "alembic.autogenerate.api:AutogenContext.run_object_filters": "alembic_hooks.py: applies `_object_filters`",
-    "alembic.runtime.environment:EnvironmentContext.__enter__": "alembic_hooks.py: one migration thread at a time",
-    "alembic.runtime.migration:MigrationContext.configure": "ops.py: `opts` marks a caller's transaction",
-    "dotenv.parser:parse_stream": "env_file.py: line numbers in .env files",
-    "opentelemetry.trace:ProxyTracer._tracer": "pool_metrics.py: skips spans until there is a global provider",
-    "psycopg:AsyncConnection._start_query": "deadline_connection.py: sessions begin transactions like repositories",
+    "alembic.autogenerate:comparators.dispatch": "alembic.py: runs the default comparators before Alembic 1.18",
+    "MigrationContext:as_sql": "alembic.py: detects offline mode without an env.py",
+    "MigrationContext:environment_context": "alembic.py: restores the environment after a nested command",
+    "MigrationContext:environment_context.context_opts": "alembic.py: the fallback for `opts`",
+    "MigrationContext:opts": "alembic.py: the running command, and the library's own options",
+    "dotenv.parser:parse_stream": "dotenv.py: parses an invalid line without logging a wrong line number",
+    "opentelemetry.trace:ProxyTracer._tracer": "opentelemetry.py: skips spans until there is a global provider",
+    "ProxyHistogram:_real_instrument": "opentelemetry.py: records in bulk through the global provider",
+    "Histogram:_is_enabled": "opentelemetry.py: a disabled meter records nothing",
+    "Histogram:_measurement_consumer._sdk_config.exemplar_filter": "opentelemetry.py: a filter may need every value",
+    "Histogram:_measurement_consumer._reader_storages": "opentelemetry.py: finds each reader",
+    "ReaderStorage:_instrument_view_instrument_matches": "opentelemetry.py: finds each view's stream",
+    "Stream:_lock": "opentelemetry.py: a collection of deltas must not discard an aggregation that is in use",
+    "Stream:_view._attribute_keys": "opentelemetry.py: a view may drop attributes",
+    "Stream:_attributes_aggregation": "opentelemetry.py: finds the aggregation of a series",
+    "Aggregation:_attributes": "opentelemetry.py: finds the aggregation of a series",
+    "Aggregation:aggregate": "opentelemetry.py: adds a value without hashing its attributes",
+    "psycopg.abc:PQGen": "deadline_connection.py: the type of psycopg's generators",
+    "psycopg.pq:PGconn.pgconn_ptr": "large_sends.py: calls PQflush without the GIL",
+    "psycopg.waiting:Wait": "socket_wait.py: the type of a generator's state",
+    "ListBinaryDumper:_tx": "arrays.py: finds the connection's encoding",
+    "psycopg:AsyncConnection._start_query": "cursor_hooks.py: sessions begin transactions like repositories",
     "psycopg:AsyncConnection.wait": "deadline_connection.py: a timeout for each wait on the server",
-    "psycopg:Connection._start_query": "deadline_connection.py: sessions begin transactions like repositories",
+    "psycopg:Connection._start_query": "cursor_hooks.py: sessions begin transactions like repositories",
     "psycopg:Connection.wait": "deadline_connection.py: a timeout for each wait on the server",
-    "psycopg:AsyncConnection._deallocate": "deadline_connection.py: detects when psycopg drops prepared statements",
-    "psycopg:Connection._deallocate": "deadline_connection.py: detects when psycopg drops prepared statements",
-    "psycopg.adapt:Transformer.dump_sequence": "connection.py: statements reuse their adapters",
+    "psycopg:AsyncConnection._deallocate": "cursor_hooks.py: detects when psycopg drops prepared statements",
+    "psycopg:Connection._deallocate": "cursor_hooks.py: detects when psycopg drops prepared statements",
+    "psycopg.adapt:Transformer.dump_sequence": "prepared.py: statements reuse their adapters",
     "psycopg.adapt:Transformer.encoding": "arrays.py: strings are joined only if the encoding is UTF-8",
-    "psycopg.adapt:Transformer.load_rows": "timestamps.py: reloads timestamps outside Python's range",
-    "psycopg.adapt:Transformer.set_pgresult": "timestamps.py: reloads timestamps outside Python's range",
+    "psycopg.adapt:Transformer.load_rows": "prepared.py: loads rows without a cursor",
+    "psycopg.adapt:Transformer.set_pgresult": "prepared.py: loads rows without a cursor",
     "psycopg.errors:error_from_result": "connection.py: raises the same errors as a cursor",
     "psycopg.generators:execute": "deadline_connection.py: sends a statement without a cursor",
     "psycopg.generators:fetch_many": "prepared.py: pipelines a statement with BEGIN",
@@ -59,7 +84,7 @@ USED = {
     "psycopg.waiting:wait": "socket_wait.py: a timeout for each wait on the server",
     "psycopg.waiting:wait_poll": "socket_wait.py: cooperates with gevent if it patches after the import",
     "psycopg.waiting:wait_async": "socket_wait.py: a timeout for each wait on the server",
-    "sqlalchemy:Engine._has_events": "connection.py: checks for listeners without a function call",
+    "sqlalchemy:Engine._has_events": "connection.py: checks for listeners before each statement",
     "sqlalchemy:Engine.dispatch": "events/listeners.py: finds the listeners of repository statements",
     "sqlalchemy:Pool.dispatch": "pool_entry.py: emits checkout and checkin for each use of a connection",
     "sqlalchemy:Pool._create_connection": "pool_entry.py: opens a connection without a checkout in the wrong thread",
@@ -70,8 +95,8 @@ USED = {
     "sqlalchemy:BindParameter._clone": "criteria_cache.py: turns an IN list into an array with the same key",
     "sqlalchemy:ClauseList._construct_raw": "criteria_cache.py: builds one cache key for all criteria cheaply",
     "sqlalchemy:ClauseElement._generate_cache_key": "criteria_cache.py: reuses a statement if only values differ",
-    "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "column_codecs.py: LIKE ... ESCAPE",
-    "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "column_codecs.py: sends hstore as text",
+    "sqlalchemy.dialects.postgresql.psycopg:dialect._backslash_escapes": "dialect(): LIKE ... ESCAPE",
+    "sqlalchemy.dialects.postgresql.psycopg:dialect._has_native_hstore": "dialect(): sends hstore as text",
     "sqlalchemy.orm:InstanceState.parents": "duplicate_reads.py: a row that another read keeps is not an orphan",
     "sqlalchemy.orm:InstanceState._pending_mutations": "relationship_changes.py: drops a duplicate's queued backrefs",
     "sqlalchemy.orm:InstanceState._get_pending_mutation": "relationship_changes.py: queues backrefs without events",
@@ -84,18 +109,60 @@ USED = {
     "sqlalchemy.orm:SessionTransaction._connection_for_bind": "private_session.py: it fills `_connections`",
     "sqlalchemy.orm.events:SessionEvents.dispatch._event_names": "session_class.py: every Session event is watched",
     "sqlalchemy.sql.base:ExecutableOption": "eager_loading.py: `load=` accepts loader options",
+    "sqlalchemy:Pool.dispatch.checkout": "listeners.py: each event has `listeners` and `parent_listeners`",
+    "Node:_sa_instance_state.committed_state": "write_values.py: finds changes without creating a state or a history",
+    "sqlalchemy.orm:InstanceState.key": "base.py, row_loader.py: loaded objects are detached without a Session",
+    "sqlalchemy.orm:InstanceState.modified": "writing.py: marks a written object as clean",
+    "sqlalchemy.orm:InstanceState.obj": "duplicate_reads.py: the object of a state",
+    "Node:_sa_instance_state.manager": "base.py: constructs the state of a copy",
+    "Node:__mapper__.class_manager.new_instance": "row_loader.py: creates an object without its constructor",
+    "sqlalchemy.sql.elements:SQLCoreOperations": "column_types.py: the type that `Mapped.__set__` accepts",
+    "sqlalchemy.util:get_annotations": "labels.py: reads annotations with forward references",
     "sqlalchemy.util:await_only": "concurrency.py: an async session joins the unit of work",
     "sqlalchemy.util:greenlet_spawn": "concurrency.py: runs SQLAlchemy's sync functions under asyncio",
 }
 
 
+def create_metric_samples() -> Iterator[tuple[str, object]]:
+    histogram = MeterProvider([InMemoryMetricReader()]).get_meter("test").create_histogram("time")
+    histogram.record(1)
+    yield "Histogram", histogram
+    yield "ProxyHistogram", import_module("opentelemetry.metrics._internal.instrument")._ProxyHistogram("time")
+    (reader,) = histogram._measurement_consumer._reader_storages.values()
+    yield "ReaderStorage", reader
+    (stream,) = reader._instrument_view_instrument_matches[histogram]
+    yield "Stream", stream
+    yield "Aggregation", next(iter(stream._attributes_aggregation.values()))
+
+
+def find_owner(name: str) -> object:
+    """Return a module or, for a capitalized name, a sample object, which has attributes that its class lacks."""
+    if name.islower():
+        return import_module(name)
+    environment = EnvironmentContext(Config(), None)
+    samples = {
+        "MigrationContext": MigrationContext.configure(dialect_name="postgresql", environment_context=environment),
+        "ListBinaryDumper": import_module("psycopg.types.array").ListBinaryDumper(list),
+        "Node": Node(name="sample"),
+    }
+    return next(sample for key, sample in chain(samples.items(), create_metric_samples()) if key == name)
+
+
 @pytest.mark.parametrize("name", USED)
 def test_undocumented_dependency_api_still_exists(name: str) -> None:
-    module, _, path = name.partition(":")
+    owner, _, path = name.partition(":")
+    if path == "_is_enabled" and "_meter_configurator" not in signature(MeterProvider).parameters:
+        pytest.skip("this SDK cannot disable a meter")
     try:
-        reduce(getattr, path.split("."), import_module(module))
+        reduce(getattr, path.split("."), find_owner(owner))
     except AttributeError:
         pytest.fail(f"{name} is gone; it was for {USED[name]}")
+
+
+def test_every_private_name_in_the_adapters_is_listed() -> None:
+    trees = [ast.parse(path.read_text()) for path in (ROOT / private_apis.ADAPTERS).rglob("*.py")]
+    used = {name for tree in trees for _, name in private_apis.find_foreign_names(tree, ())}
+    assert used - set(re.findall(r"\w+", str(USED))) == set()
 
 
 def test_instance_state_can_be_constructed_and_records_committed_values() -> None:
@@ -114,8 +181,8 @@ def test_bundled_postgres_binaries_exist_at_expected_paths(number: str) -> None:
 
 def test_every_imported_package_is_declared_as_dependency() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    lists = (project["dependencies"], *project["optional-dependencies"].values())
-    declared = {canonicalize_name(Requirement(each).name) for each in chain(*lists)}
+    extras = [names for extra, names in project["optional-dependencies"].items() if not extra.startswith("dev")]
+    declared = {canonicalize_name(Requirement(each).name) for each in chain(project["dependencies"], *extras)}
     imports = re.compile(r"^\s*(?:from|import) (\w+)", re.MULTILINE)
     files = [*(ROOT / "mesh_storage").rglob("*.py"), *(ROOT / "alembic").rglob("*.py")]
     imported = {name for file in files for name in imports.findall(file.read_text())}
@@ -123,24 +190,3 @@ def test_every_imported_package_is_declared_as_dependency() -> None:
     used = {name: {canonicalize_name(owner) for owner in owners.get(name, [])} for name in imported}
     # This is imported only for type checking.
     assert {name for name, by in used.items() if by and not by & declared} == {"typing_extensions"}
-
-
-def test_alembic_exposes_current_command_in_context_options(tmp_path: Path) -> None:
-    """schema/migrations/app_env.py uses these options to deploy the library's schema only for `upgrade`."""
-    from alembic import command
-    from alembic.config import Config
-
-    (tmp_path / "versions").mkdir()
-    (tmp_path / "env.py").write_text(
-        "from alembic import context\n"
-        "context.configure(dialect_name='postgresql')\n"
-        "options = context.get_context().environment_context.context_opts\n"
-        "context.config.attributes['seen'].append((options['fn'].__name__, options['destination_rev']))\n"
-    )
-    config = Config(attributes={"seen": []})
-    config.set_main_option("script_location", str(tmp_path))
-    for run in (command.upgrade, command.downgrade, command.stamp):
-        run(config, "head")
-    upgrade, *others = config.attributes["seen"]
-    assert upgrade == ("upgrade", "head")
-    assert "upgrade" not in dict(others)

@@ -41,6 +41,8 @@ ROOT = Path(__file__).parent.parent
 HOME = ROOT / "build" / "mutants"
 MEASURED = HOME / "coverage"
 CORE = (
+    "mesh_storage/adapters/psycopg",
+    "mesh_storage/adapters/sqlalchemy",
     "mesh_storage/aio",
     "mesh_storage/backup/overwriting.py",
     "mesh_storage/errors.py",

@@ -19,6 +19,7 @@ UV = HOME / "uv" / "bin" / "uv"
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
 TESTS = (
     "tests/test_dependencies.py",
+    "tests/test_dependency_fallbacks.py",
     "tests/testing/test_factories.py",
     "tests/cache/test_optional_dependency.py",
     "tests/postgres/test_engine_events.py",

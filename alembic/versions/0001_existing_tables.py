@@ -8,6 +8,7 @@ from contextlib import nullcontext
 
 from alembic import op
 
+from mesh_storage.adapters.alembic import is_offline
 from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0001"
@@ -170,7 +171,7 @@ def downgrade() -> None:
 
 
 def _is_of_the_go_service() -> bool:
-    if op.get_context().as_sql:
+    if is_offline():
         return False
     return op.get_bind().exec_driver_sql("SELECT to_regtype('ulid')").scalar() is not None
 
@@ -182,6 +183,6 @@ def _is_longer(table: str, column: str) -> bool:
 
 
 def _exists(table: str) -> bool:
-    if op.get_context().as_sql:
+    if is_offline():
         return False
     return op.get_bind().exec_driver_sql(f"SELECT to_regclass('{table}')").scalar() is not None

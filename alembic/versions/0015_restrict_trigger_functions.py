@@ -2,6 +2,7 @@
 
 from alembic import op
 
+from mesh_storage.adapters.alembic import is_offline
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.table_lookup import AS_IT_IS
@@ -37,7 +38,7 @@ def upgrade() -> None:
     Raises:
         ConfigurationError: The trigger functions or the version sequence are owned by another role.
     """
-    if not op.get_context().as_sql:
+    if not is_offline():
         kept = op.get_bind().exec_driver_sql(KEPT, execution_options=AS_IT_IS).scalars().all()
         if kept:
             raise ConfigurationError(

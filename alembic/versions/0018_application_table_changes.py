@@ -4,6 +4,7 @@ from functools import partial
 
 from alembic import op
 
+from mesh_storage.adapters.alembic import is_offline
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.table_lookup import AS_IT_IS
 from mesh_storage.schema.triggers import app_tables as app_triggers
@@ -24,7 +25,7 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     """Drop the triggers on the watched application tables, one table at a time, and then drop the function."""
-    if not op.get_context().as_sql:
+    if not is_offline():
         for name in op.get_bind().exec_driver_sql(app_triggers.NAMES, execution_options=AS_IT_IS).scalars().all():
             ops.begin_with(partial(app_triggers.unwatch_table, op, name))
     ops.run_frozen(revision, "downgrade")

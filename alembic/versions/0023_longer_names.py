@@ -7,6 +7,7 @@ a distributed database the columns are not changed, because Citus cannot change 
 
 from alembic import context, op
 
+from mesh_storage.adapters.alembic import is_offline
 from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0023"
@@ -41,7 +42,7 @@ LOST_BY_DOWNGRADE = {
 
 def upgrade() -> None:
     """Widen the columns to 255 characters, unless they are still wide after an earlier downgrade."""
-    if not op.get_context().as_sql:
+    if not is_offline():
         if ops.is_distributed() or not op.get_bind().exec_driver_sql(SHORTER).scalar():
             return
         # A restore passes its own connection, and skips the check for dependent objects. A restore has exclusive access

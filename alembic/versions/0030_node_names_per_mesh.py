@@ -9,6 +9,7 @@ function of `nodes` starts to delete a state that is stored under a shared name 
 
 from alembic import op
 
+from mesh_storage.adapters.alembic import is_offline
 from mesh_storage.errors import ConflictError
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.sql_helpers import column
@@ -48,7 +49,7 @@ DEPENDENTS = f"""
 
 def upgrade() -> None:
     """Drop the constraint and rename the index in one transaction. The statements change only the catalog."""
-    if not op.get_context().as_sql and (dependents := column(op.get_bind(), DEPENDENTS)):
+    if not is_offline() and (dependents := column(op.get_bind(), DEPENDENTS)):
         raise ConflictError(
             f"node names become unique per mesh, but these objects need the constraint {KEY}: {', '.join(dependents)}. "
             "Make them use nodes.node_id instead of nodes.node_name, and run the same command again"

@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary, WeakMethod
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from sqlalchemy.util import await_only, greenlet_spawn
 
+from mesh_storage.adapters.sqlalchemy import await_only, greenlet_spawn
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S
 from mesh_storage.util import clock
 

@@ -10,6 +10,7 @@ import psycopg
 import sqlalchemy
 import sqlalchemy.exc
 
+from mesh_storage.adapters.sqlalchemy.listeners import SilentConnection
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import (
@@ -21,7 +22,6 @@ from mesh_storage.errors import (
 )
 from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.events.listeners import SilentConnection
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, translated, value
 from mesh_storage.schema.table_lookup import Location

@@ -1,23 +1,20 @@
 """Alembic hooks that are installed when the models are imported.
 
 The hooks apply to every Alembic environment, including the application's own. They make autogenerate ignore database
-objects that belong to the library or to a PostgreSQL extension. Only one thread at a time may be inside an Alembic
-environment. Alembic's `context` and `op` are global to the process, so one thread could otherwise modify another
-thread's database.
+objects that belong to the library or to a PostgreSQL extension. They also admit only one thread at a time.
 """
 
 from __future__ import annotations
 
 import sys
-import threading
-from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
 from sqlalchemy import event
 from sqlalchemy.pool import Pool
 
+from mesh_storage.adapters import alembic
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.models.table_names import GO_TABLES, TABLES
@@ -27,7 +24,6 @@ LIBRARY_ENVIRONMENT = "compares_mesh_storage"
 
 The library's own Alembic environment sets this option.
 """
-_ENVIRONMENT_LOCK = threading.RLock()
 # This query finds the library's relations and functions by name, the triggers that call those functions, and all
 # relations that belong to extensions.
 _IGNORED_OBJECTS = """
@@ -74,57 +70,14 @@ def _try_to_register(*_: object) -> bool:
 @cache
 def register() -> None:
     """Register the autogenerate filter and the environment lock. Alembic must already be imported."""
-    _serialize_environments(sys.modules["alembic.runtime.environment"])
-    alembic: Any = sys.modules["alembic.autogenerate"]
-
-    def install_filter(context: Any, *arguments: Any) -> None:
-        """Hide library and extension objects from all later comparators, including third-party comparators."""
-        if not context.opts.get(LIBRARY_ENVIRONMENT):
-            _check_names(context)
-            context._object_filters.append(_filter(context.connection))  # noqa: SLF001 - see test_dependencies.py
-        # Before Alembic 1.18, dialect-specific comparators replace the default comparators.
-        if "alembic.runtime.plugins" not in sys.modules:
-            alembic.comparators.dispatch("schema")(context, *arguments)
-
-    alembic.comparators.dispatch_for("schema", qualifier="postgresql")(install_filter)
+    alembic.serialize_environments()
+    alembic.call_before_comparing(_install_filter)
 
 
-@contextmanager
-def nested_in(environment: Any) -> Generator[None]:
-    """Allow the block to run another Alembic command, and then restore `environment` as the active environment.
-
-    No other thread can enter an Alembic environment while the block runs. Another thread could otherwise end up waiting
-    for a migration lock that the current thread holds.
-    """
-    with _ENVIRONMENT_LOCK:
-        try:
-            yield
-        finally:
-            environment.__enter__()
-            _ENVIRONMENT_LOCK.release()  # Release the extra lock acquisition made by `environment.__enter__()`.
-
-
-def _serialize_environments(alembic: Any) -> None:
-    """Patch Alembic so that only one thread at a time is inside an environment. The lock is reentrant."""
-    environment = alembic.EnvironmentContext
-    lock = _ENVIRONMENT_LOCK
-    enter = environment.__enter__
-    leave = environment.__exit__
-
-    def wait_and_enter(context: Any) -> Any:
-        lock.acquire()
-        return enter(context)
-
-    def exit_and_unlock(context: Any, *arguments: Any) -> None:
-        try:
-            leave(context, *arguments)
-        finally:
-            # The lock is not held if the Alembic environment was entered before this module was imported.
-            with suppress(RuntimeError):
-                lock.release()
-
-    environment.__enter__ = wait_and_enter
-    environment.__exit__ = exit_and_unlock
+def _install_filter(context: Any) -> None:
+    if not alembic.get_options(context.migration_context).get(LIBRARY_ENVIRONMENT):
+        _check_names(context)
+        alembic.add_object_filter(context, _filter(context.connection))
 
 
 def _check_names(context: Any) -> None:

@@ -10,6 +10,7 @@ from weakref import ref
 from sqlalchemy import DateTime, MetaData
 from sqlalchemy.orm import DeclarativeBase, InstanceState, declared_attr, mapped_column
 
+from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.inspection import (
     LIBRARY_OBJECTS,
     REGISTRIES,
@@ -79,7 +80,7 @@ class _LazyInstanceState:
 
     def __get__(self, entity: Base | None, owner: type[Base]) -> InstanceState[Any]:
         if entity is None or not (is_new(entity) or vars(entity).keys() >= {*key_names(owner)}):
-            raise AttributeError("_sa_instance_state")
+            raise AttributeError(STATE)
         values = vars(entity)
         mapper = owner.__mapper__
         state = InstanceState(entity, mapper.class_manager)
@@ -89,7 +90,7 @@ class _LazyInstanceState:
             if written is not None:
                 written.states.append(ref(state))
         # Another thread may have created the state first.
-        first: InstanceState[Any] = values.setdefault("_sa_instance_state", state)
+        first: InstanceState[Any] = values.setdefault(STATE, state)
         return first
 
 
@@ -98,29 +99,31 @@ class Base(DeclarativeBase):
 
     metadata = MetaData(naming_convention=NAMING_CONVENTION)
     type_annotation_map: ClassVar[dict[Any, Any]] = {datetime: DateTime(timezone=True)}
-    _sa_instance_state = _LazyInstanceState()
 
     def __copy__(self) -> Self:
         copied = type(self).__new__(type(self))
         vars(copied).update(vars(self))
-        if (state := vars(self).get("_sa_instance_state")) is not None:
+        if (state := vars(self).get(STATE)) is not None:
             # Create a new instance state, because a copied state would still refer to the original object.
-            copied_state = vars(copied)["_sa_instance_state"] = InstanceState(copied, state.manager)
+            copied_state = vars(copied)[STATE] = InstanceState(copied, state.manager)
             copied_state.key = state.key
             copied_state.expired_attributes = set(state.expired_attributes)
-            copied_state.committed_state = dict(state.committed_state)
+            originals_of(copied_state).update(originals_of(state))
             copied_state.modified = state.modified
         return copied
 
     def __repr__(self) -> str:
         # Show only the primary key, which is always loaded. This also keeps stored values out of logs.
         names = key_names(type(self))
-        state: InstanceState[Any] | None = vars(self).get("_sa_instance_state")
+        state: InstanceState[Any] | None = vars(self).get(STATE)
         # For an expired object, the key is available only from the instance state.
         key = state.identity if state is not None and state.identity else map(vars(self).get, names)
         return (
             f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in zip(names, key, strict=True))})"
         )
+
+
+type.__setattr__(Base, STATE, _LazyInstanceState())
 
 
 @dataclass_transform(eq_default=False, kw_only_default=True, field_specifiers=(mapped_column,))

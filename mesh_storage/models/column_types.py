@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 from sqlalchemy import BigInteger, CheckConstraint, DateTime, FetchedValue, LargeBinary, String, Text, func, text
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import Mapped, mapped_column
-from sqlalchemy.sql.elements import SQLCoreOperations
 
+from mesh_storage.adapters.sqlalchemy import SQLCoreOperations
 from mesh_storage.models.base import JSON
 
 _NOW = text("CURRENT_TIMESTAMP")

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from sqlalchemy import inspect
 
+from mesh_storage.adapters.sqlalchemy import get_listeners
 from mesh_storage.models.base import UNWRITTEN, Entity
 from mesh_storage.models.inspection import LABELS, attribute_names, deferred_names, public_name
 from mesh_storage.models.labels import LabelsAttribute
@@ -21,10 +22,8 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     instrumented = model.__init__
     manager = model.__mapper__.class_manager
     are_columns = frozenset(attribute_names(model)).issuperset
-    dispatchers: list[Any] = [manager[name].dispatch for name in attribute_names(model)]
-    # SQLAlchemy modifies these listener collections in place, so the references stay current.
-    on_set = tuple(dispatcher.set.for_modify(dispatcher).listeners for dispatcher in dispatchers)
-    on_init = manager.dispatch.init.listeners
+    on_set = tuple(get_listeners(manager[name], "set")[1] for name in attribute_names(model))
+    _, on_init = get_listeners(manager, "init")
     builtin_listener_count = len(on_init)
     class_attributes = cast("Mapping[str, object]", vars(model))
 

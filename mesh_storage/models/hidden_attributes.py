@@ -7,6 +7,7 @@ from typing import Any
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstrumentedAttribute
 
+from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.base import Base, Entity
 from mesh_storage.models.inspection import deferred_names, public_name, renewed_names, unlisted
 
@@ -96,11 +97,9 @@ def only_hidden_changed(stored: Base, entity: Base) -> bool:
 
     Updates do not write deferred attributes.
     """
-    read = vars(entity) | inspect(entity).committed_state
+    read = vars(entity) | originals_of(inspect(entity))
     model = type(stored)
     slots = map(unlisted, deferred_names(model))
     return any(getattr(stored, slot) != getattr(entity, slot, None) for slot in slots) and all(
-        value == read.get(name)
-        for name, value in vars(stored).items()
-        if name not in (*renewed_names(model), "_sa_instance_state")
+        value == read.get(name) for name, value in vars(stored).items() if name not in (*renewed_names(model), STATE)
     )

@@ -13,8 +13,8 @@ from typing import Any, cast
 
 from sqlalchemy import event
 from sqlalchemy.orm.attributes import instance_state
-from sqlalchemy.util import get_annotations
 
+from mesh_storage.adapters.sqlalchemy import STATE, get_annotations
 from mesh_storage.models.inspection import LABELS
 
 MAX_LABELS = 64
@@ -86,7 +86,7 @@ class LabelsAttribute:
                 return cast("Any", super(self._model, owner)).labels
             return getattr(owner, LABELS)
         attributes = vars(node)
-        value: Any = getattr(node, LABELS) if "_sa_instance_state" in attributes else attributes.get(LABELS)
+        value: Any = getattr(node, LABELS) if STATE in attributes else attributes.get(LABELS)
         if value is not None and (getattr(value, "node", None) is node or not issubclass(value.__class__, dict)):
             return value
         labels = TrackedLabels(value or ())

@@ -11,6 +11,7 @@ from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, make_transient, make_transient_to_detached
 from sqlalchemy.orm.attributes import flag_modified, set_committed_value
 
+from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.base import UNDONE, WRITTEN, Base, Versioned, is_new
 from mesh_storage.models.inspection import renewed_names, version_name
 
@@ -53,7 +54,7 @@ class UndoLog:
         """Record an object's current values and pending changes, before the changes are written."""
         state = inspect(entity)
         values = {name: state.dict[name] for name in state.mapper.column_attrs.keys() & state.dict.keys()}
-        self.before.append(partial(_restore, ref(entity), values, dict(state.committed_state)))
+        self.before.append(partial(_restore, ref(entity), values, dict(originals_of(state))))
 
     def undo(self) -> None:
         """Restore the objects: discard database-generated values, and make newly inserted objects transient again."""
@@ -86,7 +87,7 @@ def mark_written(
     """
     if generated or before:
         undo_log.before.append(partial(_forget, ref(entity), generated, before or {}))
-    if "_sa_instance_state" not in entity.__dict__:
+    if STATE not in entity.__dict__:
         if is_new(entity):
             setattr(entity, WRITTEN, undo_log)
         return
@@ -137,4 +138,4 @@ def _restore(reference: ref[Base], values: dict[str, Any], originals: dict[str, 
     if state.session is None:
         for name in originals.keys() & values.keys():
             flag_modified(entity, name)
-        state.committed_state.update(originals)
+        originals_of(state).update(originals)

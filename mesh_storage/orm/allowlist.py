@@ -17,6 +17,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import RelationshipProperty
 from sqlalchemy.sql import visitors
 
+from mesh_storage.adapters.sqlalchemy import STATE
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.orm.allowlist_types import has_fast_type
@@ -72,8 +73,8 @@ class Allowlist(FallbackReasons):
         self._columns = model.columns.keys()
         for feature, calls in _model_features(model):
             self.add(feature, calls)
-        self.watch(model.mapper.dispatch, _MAPPER_EVENTS, "listener")
-        self.watch(model.mapper.class_manager.dispatch, _INSTANCE_EVENTS, "listener")
+        self.watch(model.mapper, _MAPPER_EVENTS, "listener")
+        self.watch(model.mapper.class_manager, _INSTANCE_EVENTS, "listener")
 
     def allows_values(self, attribute_dicts: Sequence[dict[str, Any]]) -> bool:
         """Return whether the objects' `__dict__`s are free of SQL expressions and modified relationships."""
@@ -92,7 +93,7 @@ class Allowlist(FallbackReasons):
 
         The object must either have no expired columns, or belong to a session that can load the expired columns.
         """
-        state = attributes.get("_sa_instance_state")
+        state = attributes.get(STATE)
         return state is None or state.expired_attributes.isdisjoint(self._columns) or state.session is not None
 
 

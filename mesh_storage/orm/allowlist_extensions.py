@@ -13,6 +13,8 @@ from typing import Any
 
 from sqlalchemy.orm import Mapper
 
+from mesh_storage.adapters.sqlalchemy import INSTANCE_EVENT_WRAPPER
+
 
 @lru_cache(256)
 def _read_closure(function: Any, name: str) -> Any:
@@ -33,14 +35,13 @@ _AFFECTED_CLASSES: dict[str, Callable[[Any], Collection[type] | None]] = {
     "sqlalchemy_utils.proxy_dict.expire_proxy_dicts": lambda _: (),
 }
 """For each listener, a function that returns the classes on whose objects it currently acts, or None if unknown."""
-_INSTANCE_EVENT_WRAPPER = "sqlalchemy.orm.events.InstanceEvents._listen.<locals>.wrap"
 _DELEGATING_METHODS = {"sqlmodel.orm.session.Session.execute", "sqlmodel.orm.session.Session.query"}
 
 
 def ignores_model(listener: Any, mapper: Mapper[Any]) -> bool:
     """Return whether a listener is known to do nothing for the objects of a mapped class and its subclasses."""
     name = _qualify(listener)
-    if name == _INSTANCE_EVENT_WRAPPER:
+    if name == INSTANCE_EVENT_WRAPPER:
         return ignores_model(_read_closure(listener, "fn"), mapper)
     if name not in _AFFECTED_CLASSES:
         return False

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.dialects.postgresql.ranges import AbstractRange
 
-from mesh_storage.orm.column_codecs import dialect
+from mesh_storage.adapters.sqlalchemy import dialect
 
 _TYPES = (
     *(sa.Boolean, sa.Integer, sa.Numeric, sa.Float, sa.String, sa.LargeBinary, sa.Uuid, sa.JSON),

@@ -10,6 +10,8 @@ from sqlalchemy import inspect, select, tuple_
 from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
 from sqlalchemy.orm.attributes import set_committed_value
 
+from mesh_storage.adapters.sqlalchemy import events_of
+
 _BATCH_SIZE = 2000
 """Maximum number of objects to reload with one statement.
 
@@ -40,7 +42,7 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     by_identity = {inspect(entity).identity: entity for entity in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
     # ORM query, so objects with such listeners are reloaded through the session.
-    has_listeners = bool(mapper.class_manager.dispatch.refresh) and bool(names)
+    has_listeners = bool(events_of(mapper.class_manager).refresh) and bool(names)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
     is_wanted = (
         key[0].in_([identity[0] for identity in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)

@@ -24,6 +24,7 @@ from psycopg.types.json import Json, Jsonb
 from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.types import TypeEngine
 
+from mesh_storage.adapters.sqlalchemy import dialect
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.types import jsonb
@@ -261,14 +262,6 @@ def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
 
 def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any:
     return next((by_type[base] for base in type(kind).__mro__ if base in by_type), None)
-
-
-@cache
-def dialect() -> sa.Dialect:
-    """Return the dialect used to compile statements, with the flags that an engine would detect on connecting."""
-    postgres: Any = sa.make_url("postgresql+psycopg://").get_dialect()()
-    postgres._backslash_escapes = postgres._has_native_hstore = False  # noqa: SLF001 - see test_dependencies.py
-    return postgres  # type: ignore[no-any-return]
 
 
 def numbered_rows(columns: Mapping[str, ColumnCodec], flags: Iterable[str] = ()) -> sa.TableValuedAlias:

@@ -16,10 +16,11 @@ from typing import Any, TypeAlias, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.sql import operators, visitors
-from sqlalchemy.sql.expression import ClauseList, Grouping
+from sqlalchemy.sql.expression import Grouping
 
+from mesh_storage.adapters.sqlalchemy import cache_key, copy_parameter, dialect
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.orm.column_codecs import dialect, sendable, stored_type
+from mesh_storage.orm.column_codecs import sendable, stored_type
 from mesh_storage.postgres.statement import IdentitiesOf, Parameters, Statement, array_parameter, check_parameter_count
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
@@ -247,14 +248,6 @@ def with_arrays(expression: Any) -> Any:
     return traverse(expression, {}, _list_as_array)
 
 
-def cache_key(elements: list[Any]) -> Any:
-    """Return the SQLAlchemy cache key of the expressions.
-
-    The result's `key` attribute does not depend on the parameter values, which are in its `bindparams` attribute.
-    """
-    return ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-
-
 def _element(field: str, argument: Any, example: str) -> Any:
     element = argument.__clause_element__() if hasattr(argument, "__clause_element__") else argument
     if not isinstance(element, (sa.ColumnElement, sa.TextClause)):
@@ -290,7 +283,7 @@ def _list_as_array(element: Any) -> Any:
     if (isinstance(kind, sa.Enum) and not kind.native_enum) or not _is_uniform(listed):
         return None
     is_text = isinstance(kind, sa.String) and not isinstance(kind, sa.Enum) and kind.length
-    array = listed._clone(maintain_key=True)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+    array = copy_parameter(listed)
     array.expanding = False
     array.type = sa.ARRAY(sa.Text() if is_text else listed.type, dimensions=1)
     return left == sa.any_(array) if element.operator is operators.in_op else left != sa.all_(array)

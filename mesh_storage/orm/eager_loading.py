@@ -10,8 +10,8 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import RelationshipProperty, aliased
 from sqlalchemy.orm.attributes import set_committed_value
-from sqlalchemy.sql.base import ExecutableOption
 
+from mesh_storage.adapters.sqlalchemy import ExecutableOption
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
 from mesh_storage.models.inspection import LIBRARY_OBJECTS

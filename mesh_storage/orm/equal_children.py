@@ -13,6 +13,8 @@ from sqlalchemy import event
 from sqlalchemy.orm import ONETOMANY, Mapper
 from sqlalchemy.orm.attributes import get_history, instance_state
 
+from mesh_storage.adapters.sqlalchemy import STATE
+
 
 def protect_equal_children(mapper: Mapper[Any]) -> None:
     """Listen for the replacement of each one-to-many collection whose items have a backref and compare by value."""
@@ -29,7 +31,7 @@ def _unload_backrefs(name: str, backref: str, parent: object, children: list[Any
     """Make the detached children that are being replaced by other reads forget their parent."""
     if name not in vars(parent):
         return
-    states = {instance_state(child) for child in children if hasattr(child, "_sa_instance_state")}
+    states = {instance_state(child) for child in children if hasattr(child, STATE)}
     keys = {state.key for state in states}
     for former in map(instance_state, get_history(parent, name).non_deleted()):
         if former.detached and former.key in keys and former not in states:

@@ -18,10 +18,11 @@ from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import Grouping
 
+from mesh_storage.adapters.sqlalchemy import cache_key
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 from mesh_storage.orm.column_codecs import stored_type
-from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cache_key, with_arrays
+from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, with_arrays
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row

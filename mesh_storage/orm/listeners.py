@@ -7,6 +7,7 @@ from typing import Any
 
 from sqlalchemy.orm import Mapper
 
+from mesh_storage.adapters.sqlalchemy import get_listeners
 from mesh_storage.orm.allowlist_extensions import ignores_model
 
 READS, WRITES, DELETES = ALL_CALLS = "reads", "writes", "deletes"
@@ -28,16 +29,14 @@ class FallbackReasons:
         for call in calls:
             self._features[call].append(feature)
 
-    def watch(self, dispatch: Any, events: Mapping[str, Sequence[str]], noun: str) -> None:
+    def watch(self, target: object, events: Mapping[str, Sequence[str]], noun: str) -> None:
         """Track the listeners of SQLAlchemy events.
 
         `events` maps each event name to the calls (reads, writes or deletes) that need a Session if the event has a
         listener.
         """
         for event, calls in events.items():
-            collection = getattr(dispatch, event).for_modify(dispatch)
-            # SQLAlchemy keeps class-level and instance-level listeners in two deques, which it modifies in place.
-            for listeners in (collection.parent_listeners, collection.listeners):
+            for listeners in get_listeners(target, event):
                 for call in calls:
                     self.by_call[call].append(listeners)
                     self._listeners[call].append((f"{event} {noun}", listeners))

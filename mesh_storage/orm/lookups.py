@@ -15,8 +15,9 @@ from uuid import UUID
 import sqlalchemy as sa
 from sqlalchemy.sql import operators
 
+from mesh_storage.adapters.sqlalchemy import dialect
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.orm.column_codecs import dialect, stored_type
+from mesh_storage.orm.column_codecs import stored_type
 from mesh_storage.orm.criteria_cache import Bound
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.sql_aliases import internal

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import operators, visitors
 
+from mesh_storage.adapters.sqlalchemy import events_of
 from mesh_storage.errors import InvalidInputError, NotFoundError
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, is_labels, public_name, unlisted
 from mesh_storage.models.name_collisions import check_declared
@@ -375,7 +376,7 @@ class ModelInfo(Generic[M]):
 
     def _load_object(self, entity: M) -> M:
         if self._listens("load"):
-            self.mapper.class_manager.dispatch.load(instance_state(entity), None)
+            events_of(self.mapper.class_manager).load(instance_state(entity), None)
         if self.documents:
             self._note_documents(entity)
         self._expire_computed(entity)
@@ -397,7 +398,7 @@ class ModelInfo(Generic[M]):
         Repositories read a model with load listeners through a Session. Watches and mirrors still load the model's
         objects directly, so the listeners must be called here.
         """
-        return not self.is_binary and bool(getattr(self.mapper.class_manager.dispatch, event))
+        return not self.is_binary and bool(getattr(events_of(self.mapper.class_manager), event))
 
     @cache  # noqa: B019 - models are never freed
     def _loader(self, width: int) -> Loader[M]:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
 
+from mesh_storage.adapters.sqlalchemy import SESSION_EVENT_NAMES
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.allowlist_extensions import only_delegates
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, WRITES, FallbackReasons
@@ -44,14 +45,8 @@ _ENGINE_EVENTS = ("before_execute", "after_execute", "engine_connect")
 _FAST_OPTIONS = {"autoflush", "info"}
 
 
-def _dispatch(kind: type) -> Any:
-    """Return the event dispatcher of a new instance of a class, without running the class's constructor."""
-    return cast("Any", object.__new__(kind)).dispatch
-
-
 SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
-    name: (WRITES, DELETES) if name in _WRITE_EVENTS else ALL_CALLS
-    for name in _dispatch(Session)._event_names  # noqa: SLF001 - see test_dependencies.py
+    name: (WRITES, DELETES) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
 }
 """Maps each Session event to the calls (reads, writes or deletes) that need a Session if the event has a listener."""
 
@@ -85,8 +80,8 @@ class SessionFactory(FallbackReasons):
             self.add("session class has a constructor", ALL_CALLS)
         for name in sorted(self._options.keys() - _FAST_OPTIONS):
             self.add(f"session option {name}", ALL_CALLS)
-        self.watch(_dispatch(self._class), SESSION_EVENTS, "session listener")
-        self.watch(_dispatch(Engine), dict.fromkeys(_ENGINE_EVENTS, ALL_CALLS), "engine listener")
+        self.watch(object.__new__(self._class), SESSION_EVENTS, "session listener")
+        self.watch(object.__new__(Engine), dict.fromkeys(_ENGINE_EVENTS, ALL_CALLS), "engine listener")
 
     def create(self, library_class: type[S], *args: object, **options: object) -> S:
         """Create a session whose class inherits from both `library_class` and the application's Session class."""

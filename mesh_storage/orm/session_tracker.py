@@ -12,6 +12,7 @@ from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecu
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
 
+from mesh_storage.adapters.sqlalchemy import options_of, originals_of, populates_existing
 from mesh_storage.models.inspection import is_labels
 from mesh_storage.orm.bulk_refresh import reload_columns
 from mesh_storage.orm.mutation_tracking import differs, fingerprint, record_fingerprints
@@ -76,7 +77,7 @@ class SessionTracker:
             for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
                 # Also check attributes that have been reassigned. If a value is modified in place and an equal value is
                 # then assigned, SQLAlchemy sees no change.
-                is_current = values.get(name) is value or name in instance_state(entity).committed_state
+                is_current = values.get(name) is value or name in originals_of(instance_state(entity))
                 if is_current and name in values and differs(value, stored):
                     yield entity, name
 
@@ -181,10 +182,9 @@ def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
     statement: Any = query.statement
     if not (query.is_select and query.is_orm_statement):
         return True
-    load_options: Any = query.load_options
-    if query.execution_options.get("populate_existing") or load_options._populate_existing:  # noqa: SLF001
+    if query.execution_options.get("populate_existing") or populates_existing(query):
         return True
-    if any(isinstance(option, LoaderCriteriaOption) for option in statement._with_options):  # noqa: SLF001
+    if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
         return True
     computed = (column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column))
     return any(_mentions(element, columns) for part in (statement, *computed) for element in visitors.iterate(part))

@@ -10,8 +10,9 @@ from zlib import crc32
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import insert
 
+from mesh_storage.adapters.sqlalchemy import dialect
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
-from mesh_storage.orm.column_codecs import NUMBER, dialect, numbered_rows
+from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
 from mesh_storage.orm.column_defaults import Columns, Names
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached, with_arrays
 from mesh_storage.orm.model_info import ModelInfo

@@ -16,6 +16,7 @@ from sqlalchemy.orm import InstanceState, make_transient
 from sqlalchemy.orm.attributes import set_committed_value
 from sqlalchemy.sql import visitors
 
+from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node
 from mesh_storage.models.base import Base, is_new
@@ -33,7 +34,6 @@ from mesh_storage.tables.labels import check_labels
 from mesh_storage.tables.sql import attributes_of, values_of
 
 T = TypeVar("T")
-_STATE = "_sa_instance_state"
 Originals: TypeAlias = dict[int, dict[str, Any]]
 """The original values of `TypeDecorator` attributes, keyed by the `id()` of each object's `__dict__`.
 
@@ -50,14 +50,14 @@ def changed_relationships(attributes: Mapping[str, Any]) -> list[str]:
 
     The list is empty for a persistent object, because the object's session will flush the changes.
     """
-    state = attributes.get(_STATE)
+    state = attributes.get(STATE)
     if state is None or (state.has_identity and state.session is not None):
         return []
     return [
         relationship.key
         for relationship in state.mapper.relationships
         if relationship.key in attributes
-        and relationship.key in state.committed_state
+        and relationship.key in originals_of(state)
         and not relationship.viewonly
         and (state.has_identity or any(related is not None for related in state.attrs[relationship.key].history.added))
     ]
@@ -69,7 +69,7 @@ def check_changed_labels(entities: Iterable[object]) -> None:
         if isinstance(entity, Node):
             state = sa.inspect(entity)
             labels = state.dict.get(LABELS)
-            is_written = not state.has_identity or LABELS in state.committed_state
+            is_written = not state.has_identity or LABELS in originals_of(state)
             if is_written and labels is not None and not is_sql(labels.__class__):
                 check_labels(f"{type(entity).__name__}.labels", labels)
 
@@ -147,9 +147,9 @@ class WritePreparer(Generic[M]):
         """Reject a mesh, node or route whose relationship was set without its foreign key."""
         for attributes in attribute_dicts if self.columns.ours else ():
             for name in changed_relationships(attributes):
-                state = attributes[_STATE]
+                state = attributes[STATE]
                 related = self._model.mapper.relationships[name]
-                changed = {self._model.columns.get(key) for key in state.committed_state}
+                changed = {self._model.columns.get(key) for key in originals_of(state)}
                 if not state.has_identity or related.uselist or changed.isdisjoint(related.local_columns):
                     field = f"{self._model.name}.{name}"
                     raise InvalidInputError(
@@ -203,7 +203,7 @@ class WritePreparer(Generic[M]):
         Raises:
             InvalidInputError: One of the key attributes is expired.
         """
-        state = attributes.get(_STATE)
+        state = attributes.get(STATE)
         if state is not None and not state.expired_attributes.isdisjoint(names):
             raise InvalidInputError(
                 f"this {self._model.name} is expired: refresh it in its session first", field="entities"
@@ -212,10 +212,10 @@ class WritePreparer(Generic[M]):
 
     def replaced_values(self, attributes: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values that `put` writes to an existing row."""
-        state = attributes.get(_STATE)
+        state = attributes.get(STATE)
         columns = self.columns
         # An attribute that is set automatically on every write is included only if the caller has assigned it.
-        chosen = (columns.writable - columns.ours - columns.kept) & ({*state.committed_state} if state else set[str]())
+        chosen = (columns.writable - columns.ours - columns.kept) & ({*originals_of(state)} if state else set[str]())
         names = [
             name for name in self._model.columns if name in attributes and (name in self._replaced or name in chosen)
         ]
@@ -267,7 +267,7 @@ class WritePreparer(Generic[M]):
         state = self._state(entity)
         attributes = vars(entity)
         changed = {
-            name for name in state.committed_state.keys() - columns.ours if state.attrs[name].history.has_changes()
+            name for name in originals_of(state).keys() - columns.ours if state.attrs[name].history.has_changes()
         }
         changed = (
             changed.union(mutation_tracking.changed(entity, model.documents)) if state.has_identity else set(attributes)
@@ -282,7 +282,7 @@ class WritePreparer(Generic[M]):
         if attributes.get(LABELS) is None:
             skipped |= {LABELS}
         if state.has_identity:  # An attribute that is expired or was never loaded cannot have been changed.
-            skipped |= columns.ours - attributes.keys() - state.committed_state.keys()
+            skipped |= columns.ours - attributes.keys() - originals_of(state).keys()
         ours = {name: getattr(entity, name) for name in columns.ours - skipped}
         values = self._as_stored(attributes | ours, [*ours, *(changed - columns.ours) & columns.writable])
         # Attributes that are written only on insert are still validated on update.
@@ -302,7 +302,7 @@ class WritePreparer(Generic[M]):
         # If the application assigns versions itself, the attribute may already hold the new version. The expected
         # version is the value from before that assignment.
         if version in self.columns.writable and state.has_identity:
-            expected = state.committed_state.get(version, expected)
+            expected = originals_of(state).get(version, expected)
         return key, expected
 
     def encode_changes(self, entity: M, originals: Originals) -> Sent:
@@ -368,13 +368,13 @@ class WritePreparer(Generic[M]):
                     before[name] = value
                 else:
                     del gained[name]
-        state = attributes.get(_STATE)
+        state = attributes.get(STATE)
         if state is not None and (state.has_identity or not is_added):
             undo_log.note_change(entity)
             before = {name: value for name, value in before.items() if name not in columns.overwritten}
             if any(gained.get(name, attributes.get(name)) != attributes.get(name) for name in model.keys):
                 make_transient(entity)  # The object now represents a different row.
-            for name in state.committed_state.keys() & model.columns.keys():
+            for name in originals_of(state).keys() & model.columns.keys():
                 set_committed_value(entity, name, gained.get(name, attributes.get(name)))
         attributes.update(gained)
         for name in model.unlisted:
@@ -419,8 +419,8 @@ class WritePreparer(Generic[M]):
 
     def _is_stored_null(self, attributes: Mapping[str, Any], name: str) -> bool:
         """Return whether an attribute that is None was read as NULL, as opposed to being cleared by the caller."""
-        state = attributes.get(_STATE) if name in self._defaulted_nulls else None
-        return state is not None and state.has_identity and state.committed_state.get(name) is None
+        state = attributes.get(STATE) if name in self._defaulted_nulls else None
+        return state is not None and state.has_identity and originals_of(state).get(name) is None
 
     def _or_default(self, attributes: Mapping[str, Any], name: str) -> Any:
         value = attributes.get(name)

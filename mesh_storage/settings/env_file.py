@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from dotenv import dotenv_values
-from dotenv.parser import parse_stream
 
+from mesh_storage.adapters.dotenv import parse_line
 from mesh_storage.errors import ConfigurationError
 
 _ENCODINGS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
@@ -74,9 +74,7 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
         if prefix not in line.upper() or line.lstrip().startswith("#"):
             continue
         # Parse one line at a time, so that an unclosed quote cannot swallow the following lines.
-        parsed = next(parse_stream(io.StringIO(line)))
-        name = parsed.key
-        value = parsed.value
+        name, value = parse_line(line)
         if name is None or not _NAME.fullmatch(name):
             raise _UnreadableError(f"line {number} is not NAME=VALUE; a comment begins with #")
         if not name.upper().startswith(prefix):

@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar
 
 from sqlalchemy.dialects.postgresql import JSONB
 
+from mesh_storage.adapters.sqlalchemy import STATE
 from mesh_storage.models import Node
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import LABELS, attribute_names, columns_of, deferred_names, key_names, unlisted
@@ -87,7 +88,7 @@ class Loader(Generic[T]):
             key = "".join(f"{named[name]}, " for name in key_names(model))
             build = (
                 f"entity = new_instance(); held = entity.__dict__; held.update({{{listed}}}); "
-                f"held['_sa_instance_state'].key = (identity_class, ({key}), None)"
+                f"held[{STATE!r}].key = (identity_class, ({key}), None)"
             )
         code = _CODE.format(
             values=", ".join(values),

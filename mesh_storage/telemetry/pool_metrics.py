@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import deque
 from weakref import WeakKeyDictionary
 
-from opentelemetry.trace import NoOpTracer, ProxyTracer, get_tracer
+from opentelemetry.trace import NoOpTracer, get_tracer
 
+from mesh_storage.adapters.opentelemetry import Series, follow_tracer
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.observer_protocols import LeaseStatus, PoolStatus, WatchStatus
 from mesh_storage.postgres.replication.routing import Reason
@@ -14,7 +15,6 @@ from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry import Telemetry
 from mesh_storage.telemetry.attributes import of_database, of_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
-from mesh_storage.telemetry.series import Series
 from mesh_storage.telemetry.server_gauges import Gauge, Statistics
 from mesh_storage.telemetry.spans import ObservedMethod, ObservedUnitOfWork, UnitOfWorkSpan
 from mesh_storage.util import clock
@@ -42,6 +42,7 @@ class PoolMetrics:
     def __init__(self, telemetry: Telemetry, server: Server, *, statistics: bool = True) -> None:
         self.instruments = instruments_of(telemetry.meter_provider)
         self.tracer = get_tracer(SCOPE, __version__, telemetry.tracer_provider)
+        self._get_tracer = follow_tracer(self.tracer)
         self._describe(server)
         self.waiting = Waiting()
         self.leases = WeakKeyDictionary[LeaseStatus, str]()
@@ -87,11 +88,7 @@ class PoolMetrics:
 
     def begin(self, retry: Retry | None) -> ObservedUnitOfWork:
         """Start to record a unit of work. `retry` identifies the function being run and its attempt number."""
-        tracer: object = self.tracer
-        if type(tracer) is ProxyTracer:  # The application may set the global provider at any time.
-            # The public `get_tracer_provider` reads the environment, which took 7 % of a busy event loop's time.
-            tracer = getattr(tracer, "_tracer", None)
-        if type(tracer) is NoOpTracer:
+        if type(self._get_tracer()) is NoOpTracer:  # The application may set the global provider at any time.
             return ObservedUnitOfWork(self, retry)
         return UnitOfWorkSpan(self, retry)
 

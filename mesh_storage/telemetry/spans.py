@@ -9,12 +9,12 @@ from typing import Any, Protocol
 from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
 
+from mesh_storage.adapters.opentelemetry import Series
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
 from mesh_storage.telemetry.instruments import Instruments
-from mesh_storage.telemetry.series import Series
 
 _TABLES = {aggregate.name: aggregate.table_name for aggregate in AGGREGATES}
 _MULTI_TABLE_OPERATIONS = {"nodes.with_state": (_TABLES["nodes"], _TABLES["node_states"])}

@@ -111,6 +111,15 @@ def test_query_on_json_column_sees_in_place_mutation(uow, teams, query):
     assert QUERIES[query](uow.session)
 
 
+def test_legacy_query_with_populate_existing_keeps_in_place_mutation(uow, teams):
+    teams[0].labels["new"] = 1
+    if hasattr(uow.session, "run_sync"):
+        uow.session.run_sync(lambda session: session.query(Team).populate_existing().all())
+    else:
+        uow.session.query(Team).populate_existing().all()
+    assert "new" in teams[0].labels
+
+
 def test_in_place_json_mutation_is_committed_after_partial_flushes(storage, uow, teams):
     for team in teams[:3]:
         team.labels["new"] = 1

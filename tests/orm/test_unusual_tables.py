@@ -15,8 +15,8 @@ from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.orm import DeclarativeBase, Mapped, aliased, foreign, mapped_column, reconstructor, relationship, remote
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorage, NotFoundError, schema
+from mesh_storage.adapters.psycopg.prepared import MAX_PREPARED
 from mesh_storage.models import Base
-from mesh_storage.postgres.prepared import MAX_PREPARED
 from tests.orm.conftest import observed_sessions
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
@@ -126,7 +126,7 @@ def url(mesh_storage_databases):
 
 @pytest.fixture(params=["sync", "asyncio"])
 def storage(request, url, raw, monkeypatch):
-    monkeypatch.setattr("mesh_storage.postgres.prepared.PLAN_LIFE_S", math.inf)
+    monkeypatch.setattr("mesh_storage.adapters.psycopg.prepared.PLAN_LIFE_S", math.inf)
     for table in Unusual.metadata.tables:
         raw.execute(f'DELETE FROM "{table}"')
     with opener(request.param) as opens, opens(url) as opened:

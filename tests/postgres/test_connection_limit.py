@@ -13,8 +13,8 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import Message, StorageTimeoutError, UnavailableError, schema
+from mesh_storage.adapters.sqlalchemy.pool_entry import PoolEntry
 from mesh_storage.postgres.connect.url import as_url
-from mesh_storage.postgres.events.pool_entry import PoolEntry
 from tests.postgres.conftest import backend
 from tests.support.both_apis import unwrapped
 from tests.support.processes import eventually

@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from psycopg import waiting
 
+from mesh_storage.adapters.psycopg.cursor_hooks import HookedConnection
 from mesh_storage.aio.postgres.deadline_connection import AsyncDeadlineConnection
 from mesh_storage.sync.postgres import deadline_connection
 from mesh_storage.sync.postgres.connection import ServerConnection
@@ -134,8 +135,8 @@ def test_keyboard_interrupt_during_blocking_poll_cancels_statement(connection: D
 def test_connection_subclasses_override_only_intended_psycopg_attributes(mesh_storage_url: str) -> None:
     with psycopg.connect(mesh_storage_url) as plain:
         theirs = {name for name in dir(plain) if not name.startswith("__")}
-    ours = {name for kind in (DeadlineConnection, ServerConnection) for name in vars(kind)}
-    for kind in (DeadlineConnection, ServerConnection):
+    ours = {name for kind in (HookedConnection, DeadlineConnection, ServerConnection) for name in vars(kind)}
+    for kind in (HookedConnection, DeadlineConnection, ServerConnection):
         ours |= set(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(kind)))
     assert ours & theirs == {"_deallocate", "_start_query", "close", "commit", "cursor_factory", "rollback", "wait"}
 

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import StorageTimeoutError
-from mesh_storage.postgres import large_sends
+from mesh_storage.adapters.psycopg import large_sends
 from tests.conftest import frozen
 from tests.support.both_apis import opener
 from tests.support.platforms import needs_linux

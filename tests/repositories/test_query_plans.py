@@ -14,8 +14,8 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
+from mesh_storage.adapters.psycopg.prepared import Prepared
 from mesh_storage.messaging.sql.claim import MESSAGES
-from mesh_storage.postgres.prepared import Prepared
 from mesh_storage.testing import Databases
 from mesh_storage.util import clock
 from tests.support.processes import eventually

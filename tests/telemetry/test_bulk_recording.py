@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,8 @@ from opentelemetry.sdk.metrics.view import (
 )
 
 from mesh_storage import MeshStorage, Telemetry
-from mesh_storage.telemetry.series import Series
+from mesh_storage.adapters import opentelemetry as adapter
+from mesh_storage.adapters.opentelemetry import Series
 from tests.support.helpers import at_once
 
 DELTA = {Histogram: AggregationTemporality.DELTA}
@@ -74,7 +76,7 @@ def export(options: dict[str, Any], *, in_bulk: bool) -> list[Any]:
 @pytest.mark.parametrize("views", [[], VIEWS])
 def test_bulk_recording_exports_the_same_points_for_every_view_and_reader(recorded: list[Any], views) -> None:
     exported = export({"views": views}, in_bulk=True)
-    assert len(recorded) < 30, "the SDK's private attributes have changed; adapt telemetry/series.py"
+    assert len(recorded) < 30, "the SDK's private attributes have changed; adapt adapters/opentelemetry.py"
     assert exported == export({"views": views}, in_bulk=False)
 
 
@@ -84,8 +86,35 @@ def test_exemplar_filter_that_needs_no_span_sees_every_value(recorded: list[Any]
 
 
 def test_unknown_sdk_gets_every_value_through_the_public_api(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mesh_storage.telemetry.series._find_aggregation", lambda stream, _: stream.renamed)
+    monkeypatch.setattr("mesh_storage.adapters.opentelemetry._find_aggregation", lambda stream, _: stream.renamed)
     assert export({}, in_bulk=True) == export({}, in_bulk=False)
+
+
+def test_collection_of_deltas_during_bulk_recording_loses_no_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    def find_during_collections(*args: Any) -> Any:
+        aggregation = find(*args)
+        collector.start()
+        collector.join(0.1)
+        return aggregation
+
+    def collect_twice() -> None:
+        for _ in range(2):
+            histogram.record(0)  # A collection without points would return None.
+            points.extend(collect(reader))
+
+    points: list[dict[str, Any]] = []
+    reader = InMemoryMetricReader(DELTA)
+    histogram = MeterProvider([reader]).get_meter("mesh_storage").create_histogram("time")
+    collector = threading.Thread(target=collect_twice)
+    find = adapter._find_aggregation
+    monkeypatch.setattr(adapter, "_find_aggregation", find_during_collections)
+    series = Series(histogram, {"name": "a"})
+    for _ in range(100):
+        series.add(1)
+    series.flush()
+    collector.join()
+    collect_twice()
+    assert sum(point["sum"] for point in points) == 100
 
 
 def test_concurrent_collections_count_every_untraced_call_once(mesh_storage_url: str, recorded: list[Any]) -> None:

@@ -2,7 +2,6 @@
 
 Statements are prepared on the server and run without a cursor. A psycopg cursor rebuilds its adapters whenever
 the statement changes, and executing through SQLAlchemy costs several times the CPU of a read (docs/performance.md).
-tests/test_dependencies.py lists the undocumented psycopg and SQLAlchemy features that this module uses.
 """
 
 from __future__ import annotations
@@ -24,18 +23,20 @@ from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection, Engine
 
+from mesh_storage.adapters.psycopg import arrays
+from mesh_storage.adapters.psycopg.large_sends import are_large, sending_in_blocking_mode
+from mesh_storage.adapters.psycopg.prepared import CAN_CLOSE, MAX_PREPARED, BoundStatement, Prepared, pipeline_result
+from mesh_storage.adapters.sqlalchemy import has_listeners
+from mesh_storage.adapters.sqlalchemy.listeners import ListenerTracker
+from mesh_storage.adapters.sqlalchemy.pool_entry import PoolEntry
 from mesh_storage.aio.concurrency import call_back, call_sqlalchemy
 from mesh_storage.aio.postgres.deadline_connection import ABORTED, ACTIVE, IDLE, AsyncDeadlineConnection
 from mesh_storage.aio.postgres.listener_events import AsyncListenerEvents
 from mesh_storage.postgres import index_plans, sql_log
-from mesh_storage.postgres.events.listeners import ListenerTracker
-from mesh_storage.postgres.events.pool_entry import PoolEntry
-from mesh_storage.postgres.large_sends import are_large, sending_in_blocking_mode
-from mesh_storage.postgres.prepared import CAN_CLOSE, MAX_PREPARED, BoundStatement, Prepared, pipeline_result
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.postgres.transaction.options import BEGIN_READ_WRITE
-from mesh_storage.postgres.types import arrays, jsonb, timestamps
+from mesh_storage.postgres.types import jsonb, timestamps
 from mesh_storage.util.clock import now
 from mesh_storage.util.platforms import LIBPQ_SPLITS_WRITES
 
@@ -185,9 +186,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             psycopg.Error: The server rejected the statement, or the connection was lost.
         """
         engine = self._engine
-        # SQLAlchemy sets `_has_events` once any listener is registered. These flags save a function call.
-        has_own_listeners = self.events.sqlalchemy._has_events  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        if (engine._has_events or engine.dialect._has_events or has_own_listeners) and not is_announced:  # noqa: SLF001
+        has_own_listeners = has_listeners(self.events.sqlalchemy)
+        if (has_listeners(engine) or has_listeners(engine.dialect) or has_own_listeners) and not is_announced:
             listeners = self._listeners.current()
             if listeners.on_statement or has_own_listeners:
                 # A listener's SQL must share a transaction with the statement, or SET LOCAL would have no effect.
@@ -207,7 +207,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 await self._inspect()
             prepared = self._new_prepared(statement)
         transformer = prepared.transformer
-        values = transformer.dump_sequence(prepared.values(parameters), prepared.formats)
+        values = prepared.dump(prepared.values(parameters), prepared.formats)
         name = prepared.names.get(transformer.types)
         by_index = prepared.by_index
         after: Sequence[bytes] = ()
@@ -295,7 +295,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             prepared = self._statements.get(statement)
             if prepared is None or now() >= prepared.outdated_at:
                 return None
-            values = prepared.transformer.dump_sequence(prepared.values(parameters), prepared.formats)
+            values = prepared.dump(prepared.values(parameters), prepared.formats)
             name = prepared.names.get(prepared.transformer.types)
             if name is None or (LIBPQ_SPLITS_WRITES and are_large(values)):
                 return None

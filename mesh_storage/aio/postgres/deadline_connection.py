@@ -1,8 +1,7 @@
 """A psycopg connection that enforces a deadline on every wait, even if the server is suspended or unreachable.
 
-Deadlines are enforced by the client, so that a timeout adds no cost to a statement. This module overrides undocumented
-psycopg methods. tests/test_dependencies.py lists them, and tests/postgres/test_deadline_connection.py checks the
-behavior of `wait` that the module relies on.
+Deadlines are enforced by the client, so that a timeout adds no cost to a statement.
+tests/postgres/test_deadline_connection.py checks the behavior of psycopg's `wait`, which this module overrides.
 """
 
 from __future__ import annotations
@@ -16,13 +15,17 @@ from functools import partial
 from typing import Any, Self, TypeVar, cast
 
 import psycopg
-from psycopg import capabilities, errors, generators
-from psycopg.abc import Params, PQGen
+from psycopg import capabilities, errors
+from psycopg.abc import Params
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.rows import tuple_row
 from psycopg.types.json import set_json_dumps, set_json_loads
 
+from mesh_storage.adapters.psycopg import PQGen, error_from_result, execute
+from mesh_storage.adapters.psycopg.cursor_hooks import HookedConnection
+from mesh_storage.adapters.psycopg.large_sends import Send, sending_in_thread, until_large_send
+from mesh_storage.adapters.psycopg.tls_buffer import reading_buffered_data
 from mesh_storage.aio.concurrency import result_within
 from mesh_storage.aio.postgres.socket_wait import MAY_BLOCK_MS, AsyncSocketWaiter
 from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
@@ -31,10 +34,8 @@ from mesh_storage.postgres.abort import abort_in_background
 from mesh_storage.postgres.connect import multihost
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.connect.engine_options import time_to_connect
-from mesh_storage.postgres.index_plans import Commands, IndexPlans
-from mesh_storage.postgres.large_sends import Send, sending_in_thread, until_large_send
+from mesh_storage.postgres.index_plans import IndexPlans
 from mesh_storage.postgres.statement import Row, check_parameter_count
-from mesh_storage.postgres.tls_buffer import reading_buffered_data
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.util import clock, platforms
 
@@ -52,7 +53,7 @@ _PREPARED_AFTER = 5
 """The default `prepare_threshold`: how many times a cursor executes a statement before psycopg prepares it."""
 
 
-class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
+class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
     """A connection with an overall deadline and a timeout for each server response."""
 
     deadline: float | None = None
@@ -63,9 +64,6 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
     """Whether a cancel request was sent, which may arrive late and cancel a later statement of this connection."""
     aborted_by: MeshStorageError | None = None
     """The error that aborted the current or an earlier transaction, even if the caller caught that error."""
-    begin: bytes | None = None
-    """The SQL that a cursor sends to begin a transaction. If empty, nothing is sent. If None, psycopg sends its own
-    BEGIN."""
     silent = False
     """Whether the server did not respond even to a cancel request, so that the connection was closed."""
     search_path_changed = False
@@ -126,11 +124,6 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         """Whether a deadline is set and has passed."""
         return self.deadline is not None and clock.now() >= self.deadline
 
-    @property
-    def owes_begin(self) -> bool:
-        """Whether a cursor has to send `begin` before its next statement."""
-        return bool(self.begin) and self.pgconn.transaction_status == IDLE and not self.autocommit
-
     @contextmanager
     def grace(self) -> Generator[None]:
         """Extend the deadline by a grace period for the cleanup in this block. Nested blocks do not extend it again."""
@@ -163,10 +156,10 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
         except BaseException as interrupt:
             if pgconn.transaction_status != ACTIVE:
                 raise
-            await self._cancel_and_wait(generators.execute(pgconn), POLL_S, interrupt)
+            await self._cancel_and_wait(execute(pgconn), POLL_S, interrupt)
         try:
             wait = self.wait if pgconn.flush() else self.wait_for_response
-            results += await wait(generators.execute(pgconn))
+            results += await wait(execute(pgconn))
         except psycopg.OperationalError:
             # If the server sent an error, return it, because it explains why the connection was lost.
             if not results or results[-1].status != _ERROR:
@@ -253,47 +246,10 @@ class AsyncDeadlineConnection(psycopg.AsyncConnection[Row]):
             await self.command(sql)
             self.index_plans.note_success()
 
-    def _list_restoring_commands(self) -> Commands:
-        status = self.pgconn.transaction_status
-        return (
-            () if status == ABORTED or self.pgconn.pipeline_status else self.index_plans.remove(is_idle=status == IDLE)
-        )
-
-    def forget_prepared(self) -> None:
-        """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
-
-        The base class does nothing, because psycopg manages the statements that its cursors prepare.
-        """
-
     def _error_of(self, result: PGresult) -> psycopg.Error:
-        error = errors.error_from_result(result)
+        error = error_from_result(result)
         self.note(error)
         return error
-
-    def _send_command(self, sql: bytes) -> None:
-        if sql_log.logger.isEnabledFor(logging.DEBUG):
-            sql_log.log_statement(sql)
-        self.pgconn.send_query(sql)
-
-    def _execute(self, sql: bytes) -> PQGen[None]:
-        self._send_command(sql)
-        for result in (yield from generators.execute(self.pgconn)):
-            if result.status == _ERROR:
-                raise errors.error_from_result(result)
-
-    def _start_query(self) -> PQGen[None]:
-        for sql in self._list_restoring_commands():  # All SQL of sessions and listeners passes through here.
-            yield from self._execute(sql)
-            self.index_plans.note_success()
-        if self.begin is None:
-            yield from super()._start_query()
-        elif self.owes_begin:
-            yield from self._execute(self.begin)
-
-    def _deallocate(self, name: bytes | None) -> PQGen[None]:
-        if name is None:  # DEALLOCATE ALL removes the library's prepared statements as well as psycopg's.
-            self.forget_prepared()
-        return super()._deallocate(name)
 
     def note(self, error: psycopg.Error) -> None:
         """Record `error` if it aborted the transaction."""

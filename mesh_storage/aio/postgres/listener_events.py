@@ -12,10 +12,11 @@ from typing import TypeVar, TypeVarTuple
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DisconnectionError
 
+from mesh_storage.adapters.sqlalchemy import events_of, has_listeners
+from mesh_storage.adapters.sqlalchemy.execution import Send, execute_with_events
+from mesh_storage.adapters.sqlalchemy.listeners import Listeners
+from mesh_storage.adapters.sqlalchemy.pool_entry import PoolEntry
 from mesh_storage.aio.postgres.deadline_connection import IDLE, AsyncDeadlineConnection
-from mesh_storage.postgres.events.execution import Send, execute_with_events
-from mesh_storage.postgres.events.listeners import Listeners
-from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.statement import Row, Statement
 
 logger = logging.getLogger("mesh_storage")
@@ -61,7 +62,7 @@ class AsyncListenerEvents:
         self._call(b"", self._entry.emit_reset)
         self._call(b"", lambda: self._entry.emit_checkin(is_usable=True))
         self._emit_checkout(begin)
-        self._call(begin, self.sqlalchemy.dispatch.engine_connect, self.sqlalchemy)
+        self._call(begin, events_of(self.sqlalchemy).engine_connect, self.sqlalchemy)
 
     def check_in(self, is_usable: bool) -> None:  # noqa: FBT001
         """Emit `reset` and `checkin`. If a listener raises, the connection is closed."""
@@ -107,7 +108,7 @@ class AsyncListenerEvents:
         Return False if that is impossible, because an option such as `isolation_level` has changed the driver's state.
         """
         options = self.sqlalchemy.get_execution_options()
-        self.needs_checkout |= bool(options) or self.sqlalchemy._has_events  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        self.needs_checkout |= bool(options) or has_listeners(self.sqlalchemy)
         return options.keys().isdisjoint(_DRIVER_OPTIONS)
 
     def close(self) -> None:

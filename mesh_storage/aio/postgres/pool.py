@@ -25,6 +25,8 @@ import psycopg
 import sqlalchemy.event
 import sqlalchemy.exc
 
+from mesh_storage.adapters.sqlalchemy.listeners import Listeners, ListenerTracker, SilentConnection
+from mesh_storage.adapters.sqlalchemy.pool_entry import PoolEntry
 from mesh_storage.aio.concurrency import (
     call_sqlalchemy,
     join_owned,
@@ -48,8 +50,6 @@ from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker, SilentConnection
-from mesh_storage.postgres.events.pool_entry import PoolEntry
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.slow_log import SlowLog

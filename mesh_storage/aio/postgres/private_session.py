@@ -15,6 +15,7 @@ from sqlalchemy import event, inspect
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
+from mesh_storage.adapters.sqlalchemy import copy_listeners, disown_transaction, find_own_events
 from mesh_storage.aio.concurrency import call_back, call_sqlalchemy
 from mesh_storage.aio.postgres.session import flush_until_clean, session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
@@ -53,17 +54,6 @@ class StaleRowError(Exception):
         """Whether the repository call had already written another row, such as an audit row added by a listener."""
 
 
-class _NoTransaction:
-    """A no-op stand-in for the connection's transaction in a private session."""
-
-    is_active = True
-
-    def rollback(self) -> None:
-        """Do nothing, because the unit of work decides whether to roll back, and to which savepoint."""
-
-    close = commit = rollback
-
-
 class AsyncPrivateSession(Session):
     """A session that is used for a single repository call and never ends the transaction."""
 
@@ -75,18 +65,14 @@ class AsyncPrivateSession(Session):
         shared = transaction.session
         if shared is not None:
             vars(self).update(shared.application_state(), info=shared.info)
-            _copy_listeners(shared, self, tuple(SESSION_EVENTS), replace=True)
+            copy_listeners(shared, self, tuple(SESSION_EVENTS), replace=True)
 
     def get_bind(self, *_arguments: Any, **_keywords: Any) -> sqlalchemy.Connection:
         return call_back(self._joined.perform(self._joined.share))
 
     def flush(self, objects: Any = None) -> None:
-        """Flush without letting a failure roll back the whole transaction. SQLAlchemy has no option for this."""
-        connection = self.connection()
-        session_transaction = self.get_transaction()
-        assert session_transaction is not None, "the session has a connection"
-        joined: Any = session_transaction._connections  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))
+        """Flush without letting a failure roll back the whole transaction."""
+        disown_transaction(self)
         super().flush(objects)
         flush_until_clean(self, super().flush)
 
@@ -150,8 +136,8 @@ async def change_in_session(
 
     def change(session: AsyncPrivateSession) -> tuple[T, set[Any]]:
         result = work(session)
-        if any(getattr(session.dispatch, name).listeners for name in _END_EVENTS):
-            _copy_listeners(session, session_of(transaction), _END_EVENTS, replace=False)
+        if find_own_events(session, _END_EVENTS):
+            copy_listeners(session, session_of(transaction), _END_EVENTS, replace=False)
         return result, session.written_keys
 
     try:
@@ -255,15 +241,3 @@ def _translate(
         message = f"a listener raised {type(error).__name__} after the call had written a row; roll back"
         transaction.fail(error if isinstance(error, MeshStorageError) else MeshStorageError(message))
     return error
-
-
-def _copy_listeners(source: Session, target: Session, events: tuple[str, ...], *, replace: bool) -> None:
-    """Copy the listeners that are registered on one session object to another."""
-    for name in events:
-        if listeners := getattr(source.dispatch, name).listeners:
-            existing = getattr(target.dispatch, name).for_modify(target.dispatch).listeners
-            # The constructor of the application's session class may have registered the same listeners on both
-            # sessions. Avoid registering a listener twice.
-            if replace:
-                existing.clear()
-            existing.extend([listener for listener in listeners if listener not in existing])

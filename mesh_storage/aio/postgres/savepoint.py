@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 
+from mesh_storage.adapters.sqlalchemy import events_of
 from mesh_storage.aio.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.aio.postgres.deadline_connection import LOST
 from mesh_storage.aio.postgres.session import session_of
@@ -44,7 +45,7 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
 
 
 async def _create(transaction: AsyncTransaction, name: bytes) -> None:
-    emit = transaction.connection.sqlalchemy.dispatch.savepoint
+    emit = events_of(transaction.connection.sqlalchemy).savepoint
     if emit:
         await transaction.begin()
         await call_sqlalchemy(emit, transaction.connection.sqlalchemy, name.decode())
@@ -53,7 +54,7 @@ async def _create(transaction: AsyncTransaction, name: bytes) -> None:
 
 async def _end(transaction: AsyncTransaction, event: str, name: bytes, sql: bytes) -> None:
     connection = transaction.connection
-    if emit := getattr(connection.sqlalchemy.dispatch, event):
+    if emit := getattr(events_of(connection.sqlalchemy), event):
         await call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
     if event == "rollback_savepoint":
         connection.index_plans.note_rollback()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 from itertools import chain
 from typing import Any, cast
@@ -20,6 +20,7 @@ from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTrans
 from sqlalchemy.orm.attributes import flag_modified
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
+from mesh_storage.adapters.sqlalchemy import HookedSession, emit_before_commit, events_of, find_own_events
 from mesh_storage.aio.concurrency import call_back
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
@@ -60,7 +61,7 @@ def _get_key_and_version(entity: Any) -> tuple[object, object]:
     return state.key, column is not None and state.dict.get(state.mapper.get_property_by_column(column).key)
 
 
-class AsyncJoinedSession(Session):
+class AsyncJoinedSession(HookedSession):
     """An ORM session that joins its unit of work's transaction when it first needs the database."""
 
     awaits_commit = False
@@ -90,10 +91,9 @@ class AsyncJoinedSession(Session):
 
     def fallback_reasons(self, call: str) -> Iterator[str]:
         """Yield this session's listeners and options that prevent a repository from bypassing the session."""
-        dispatch = self.dispatch
         connection = self._joined.connection
-        for name, calls in SESSION_EVENTS.items():
-            if getattr(dispatch, name).listeners and call in calls:
+        for name in find_own_events(self, SESSION_EVENTS):
+            if call in SESSION_EVENTS[name]:
                 yield f"{name} session listener"
         if connection.is_shared and connection.sqlalchemy.get_execution_options().get("schema_translate_map"):
             yield "schema_translate_map"
@@ -126,12 +126,10 @@ class AsyncJoinedSession(Session):
                 with self._flushing_only(changed_json):
                     self.flush()
 
-    def _autoflush(self) -> None:
-        """Flush before a query. JSON values are checked for in-place changes only if the query may depend on them."""
+    def _wrap_autoflush(self) -> AbstractContextManager[None]:
+        """Check JSON values for in-place changes only if the next query may depend on them."""
         query, self.next_query = self.next_query, None
-        if self.autoflush:
-            with self._flushing_only(() if query is None else self._held.changed_ahead_of_query(query)):
-                super()._autoflush()
+        return self._flushing_only(self._held.changed_ahead_of_query(query) if query and self.autoflush else ())
 
     @contextmanager
     def _flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
@@ -275,10 +273,10 @@ class AsyncJoinedSession(Session):
         flush_until_clean(self, self.flush)
         while (nested := self.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
-        if self.dispatch.before_commit and not self._is_prepared:
+        if events_of(self).before_commit and not self._is_prepared:
             # Call the `before_commit` listeners now. SQLAlchemy would otherwise call them after the database commit,
             # when they can no longer write.
-            (self.get_transaction() or super().begin())._prepare_impl()  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+            emit_before_commit(self.get_transaction() or super().begin())
             self._is_prepared = True
 
     def follow_commit(self) -> None:

@@ -11,10 +11,8 @@ import socket
 from typing import Any, TypeVar
 
 import psycopg
-from psycopg import waiting
-from psycopg.abc import PQGen
-from psycopg.waiting import READY_R, READY_W, WAIT_R, WAIT_W, Ready, Wait
 
+from mesh_storage.adapters.psycopg import READY_R, READY_W, WAIT_R, WAIT_W, PQGen, Ready, Wait, wait_async
 from mesh_storage.postgres.connect.client_timeouts import POLL_S
 from mesh_storage.util import clock
 
@@ -53,7 +51,7 @@ class AsyncSocketWaiter:
             psycopg.OperationalError: The timeout (in seconds) expired, or the connection was closed or lost.
         """
         if interval != POLL_S:  # The caller needs a custom wake-up interval, so use psycopg's implementation.
-            return await waiting.wait_async(gen, fileno, interval=interval, timeout=timeout)
+            return await wait_async(gen, fileno, interval=interval, timeout=timeout)
         now = clock.now()
         try:
             state = next(gen)
@@ -142,5 +140,5 @@ class AsyncSocketWaiter:
             self._give_up("the server did not respond in time")
         else:
             self._set_timer(loop)
-            # psycopg's own wait functions also wake up periodically. See postgres/tls_buffer.py.
+            # psycopg's own wait functions also wake up periodically. See adapters/psycopg/tls_buffer.py.
             self._resume(Ready.NONE)

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, NoReturn, Protocol, Self, TypeVar, TypeVarTupl
 import psycopg
 import sqlalchemy.exc
 
+from mesh_storage.adapters.sqlalchemy import events_of
+from mesh_storage.adapters.sqlalchemy.listeners import Listeners, ListenerTracker
 from mesh_storage.aio.concurrency import call_sqlalchemy, join_owned
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.deadline_connection import ABORTED, IDLE, LOST
@@ -34,7 +36,6 @@ from mesh_storage.errors import (
 )
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.session_class import SessionFactory
-from mesh_storage.postgres.events.listeners import Listeners, ListenerTracker
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
 from mesh_storage.postgres.transaction.error_mapping import (
@@ -566,7 +567,7 @@ class AsyncTransaction:
         elif connection.pgconn.transaction_status == IDLE:
             return
         wrapper = connection.events.sqlalchemy
-        if (self._emits_events or (connection.is_shared and wrapper.dispatch.commit)) and wrapper.in_transaction():
+        if (self._emits_events or (connection.is_shared and events_of(wrapper).commit)) and wrapper.in_transaction():
             # Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit.
             connection.commit_sql = sql
             try:

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
+from mesh_storage.adapters.sqlalchemy import events_of
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.criteria_cache import Expressions
 from mesh_storage.orm.fallback import reading
@@ -114,7 +115,7 @@ def _delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool)
     """
     for entity in entities:
         mapper = sa.inspect(entity).mapper
-        if not (cascade or mapper.dispatch.before_delete or mapper.dispatch.after_delete):
+        if not (cascade or events_of(mapper).before_delete or events_of(mapper).after_delete):
             for relationship in mapper.relationships:
                 cascades = relationship.direction is not MANYTOONE or relationship.cascade.delete
                 if cascades and not relationship.viewonly and relationship.lazy not in ("dynamic", "write_only"):

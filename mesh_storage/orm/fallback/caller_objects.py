@@ -10,13 +10,14 @@ from weakref import ref
 from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState, Session, make_transient
 
+from mesh_storage.adapters.sqlalchemy import events_of, originals_of, parents_of
+from mesh_storage.adapters.sqlalchemy.relationship_changes import RelationshipChange
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import UNDONE, Versioned
 from mesh_storage.models.inspection import version_name
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.fallback.duplicate_reads import DuplicateReads
 from mesh_storage.orm.fallback.moved_children import skip_moved_children
-from mesh_storage.orm.fallback.relationship_changes import RelationshipChange
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.orm.write_values import changed_relationships
 
@@ -109,20 +110,20 @@ class LentObjects:
         for entity in self._attached:
             state = inspect(entity)
             if state.has_identity and id(entity) not in self._given:
-                names = state.committed_state.keys() & state.mapper.column_attrs.keys()
-                hidden_changes.append((state, {name: state.committed_state.pop(name) for name in names}, []))
+                names = originals_of(state).keys() & state.mapper.column_attrs.keys()
+                hidden_changes.append((state, {name: originals_of(state).pop(name) for name in names}, []))
         for snapshot in self._snapshots:
             if snapshot.empty_relationships:
                 state = snapshot.state
                 for name in snapshot.empty_relationships:
-                    state.committed_state.pop(name, None)
+                    originals_of(state).pop(name, None)
                     state.dict.pop(name, None)
                 hidden_changes.append((state, {}, snapshot.empty_relationships))
         try:
             yield
         finally:
             for state, changes, empty in hidden_changes:
-                state.committed_state.update(changes)
+                originals_of(state).update(changes)
                 state.modified = state.modified or bool(changes)
                 state.dict.update(dict.fromkeys(empty))
 
@@ -135,9 +136,9 @@ class _Snapshot:
         self._entity = ref(entity)
         self._key = state.key
         self._before = dict(state.dict)
-        self._changes = dict(state.committed_state)
+        self._changes = dict(originals_of(state))
         self._expired = set(state.expired_attributes)
-        self._parents = dict(state.parents)
+        self._parents = dict(parents_of(state))
         self._after: dict[str, Any] = {}
         self.was_new = state.key is None
         relationships = state.mapper.relationships.keys() if self.was_new else ()
@@ -154,7 +155,7 @@ class _Snapshot:
         for name in attributes.keys() - self._before.keys():
             del attributes[name]
         attributes.update(self._before)
-        state.committed_state.clear()
+        originals_of(state).clear()
         self._restore_state(state)
 
     def note_result(self, *, keep_defaults: bool) -> None:
@@ -195,10 +196,10 @@ class _Snapshot:
     def _restore_state(self, state: InstanceState[Any]) -> None:
         if state.was_deleted:  # A Session would refuse an orphan whose deletion was rolled back.
             make_transient(state.obj())
-        state.parents.update(self._parents)
-        state.committed_state.update(self._changes)
+        parents_of(state).update(self._parents)
+        originals_of(state).update(self._changes)
         state.key = self._key
-        state.modified = bool(state.committed_state)
+        state.modified = bool(originals_of(state))
         state.expired = False
         state.expired_attributes.clear()
         state.expired_attributes.update(self._expired - state.dict.keys())
@@ -230,7 +231,7 @@ def _skip_foreign_backrefs(session: Session, entities: Iterable[Any]) -> None:
 
 
 def _unchanged_relationships(state: InstanceState[Any]) -> set[str]:
-    return state.mapper.relationships.keys() - state.committed_state.keys()
+    return state.mapper.relationships.keys() - originals_of(state).keys()
 
 
 def _relationships_to_reload(state: InstanceState[Any]) -> Iterable[str]:
@@ -238,9 +239,9 @@ def _relationships_to_reload(state: InstanceState[Any]) -> Iterable[str]:
 
     Their objects are not in the session, so an orphan's cascade or a listener's change would not be written.
     """
-    if False in state.parents.values():
+    if False in parents_of(state).values():
         return _unchanged_relationships(state)
-    if state.session is None or not state.session.dispatch.before_flush:
+    if state.session is None or not events_of(state.session).before_flush:
         return ()
     relationships = state.mapper.relationships
     return [name for name in _unchanged_relationships(state) if relationships[name].lazy not in _NEVER_LOADED]

@@ -15,9 +15,10 @@ from sqlalchemy.orm import ONETOMANY, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 from sqlalchemy.orm.exc import StaleDataError
 
+from mesh_storage.adapters.sqlalchemy import originals_of, parents_of
+from mesh_storage.adapters.sqlalchemy.relationship_changes import RelationshipChange, State
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import is_sql
-from mesh_storage.orm.fallback.relationship_changes import RelationshipChange, State
 from mesh_storage.orm.model_info import model_of
 from mesh_storage.orm.write_values import preparer_of
 
@@ -90,11 +91,11 @@ class DuplicateReads:
                 own = {self._representatives.get(item, item): item for item in change.current}
                 change.settle(None if own.keys() == set(current) else [own.get(item, item) for item in current])
         for state, representative in self._representatives.items():
-            state.parents.clear()
-            state.parents.update(representative.parents)
+            parents_of(state).clear()
+            parents_of(state).update(parents_of(representative))
             if representative.persistent:
                 self._copy_written_columns(representative, state)
-            state.modified = bool(state.committed_state)
+            state.modified = bool(originals_of(state))
 
     def _represent(self, states: Iterable[State]) -> list[State]:
         return [*dict.fromkeys(self._representatives.get(state, state) for state in states)]
@@ -167,10 +168,10 @@ class DuplicateReads:
         tracked = [merged for merged in self._merged if _tracks_parents(merged.target.relationship)]
         for target, _, original, current, _ in tracked:
             for item in (set(original) - set(current)) & self._before.keys():
-                item.parents[id(target.relationship)] = False
+                parents_of(item)[id(target.relationship)] = False
         for target, _, _, _, assigned in tracked:
             for item in self._before.keys() & assigned:
-                item.parents[id(target.relationship)] = target.state
+                parents_of(item)[id(target.relationship)] = target.state
 
     def _copy_written_columns(self, representative: State, duplicate: State) -> None:
         """Update a duplicate's foreign keys, version and so on. A duplicate that was stale keeps its old version."""
@@ -181,12 +182,12 @@ class DuplicateReads:
             value = duplicate.dict.get(name, _ABSENT)
             is_written = representative.dict.get(name, _ABSENT) is not before.get(name, _ABSENT)
             if duplicate in self._given:
-                duplicate.committed_state.pop(name, None)
+                originals_of(duplicate).pop(name, None)
                 is_outdated = is_written or name in overwritten or value is _ABSENT or is_sql(value.__class__)
             else:
                 is_comparable = is_written and name in before and name in duplicate.dict
                 is_outdated = is_comparable and column.type.compare_values(value, before[name]) is True
-                is_outdated = is_outdated and name not in duplicate.committed_state
+                is_outdated = is_outdated and name not in originals_of(duplicate)
             if is_outdated and name not in model.unlisted:
                 set_committed_value(duplicate.obj(), name, getattr(entity, name))
 
@@ -198,12 +199,12 @@ def _tracks_parents(relationship: RelationshipProperty[Any]) -> bool:
 def _check_columns(given: State, in_session: State) -> None:
     """Check that a given object's column changes can be written together with those of the session's object."""
     model = model_of(given.class_)
-    changed = in_session.committed_state.keys() & model.columns.keys()
-    for name in changed & given.committed_state.keys():
+    changed = originals_of(in_session).keys() & model.columns.keys()
+    for name in changed & originals_of(given).keys():
         if model.columns[name].type.compare_values(given.dict.get(name), in_session.dict.get(name)) is not True:
             raise _contradiction(given, name)
     version = preparer_of(model).columns.version
-    if version in given.dict and version not in given.committed_state:
+    if version in given.dict and version not in originals_of(given):
         assert version is not None
         if not changed and given.dict[version] != in_session.dict.get(version) and in_session.session is not None:
             in_session.session.refresh(in_session.obj(), model.columns.keys() - model.unlisted)
@@ -212,10 +213,10 @@ def _check_columns(given: State, in_session: State) -> None:
 
 
 def _move_columns(given: State, in_session: State) -> None:
-    for name in given.committed_state.keys() & model_of(given.class_).columns.keys():
+    for name in originals_of(given).keys() & model_of(given.class_).columns.keys():
         in_session.dict[name] = given.dict.get(name)
         flag_modified(in_session.obj(), name)
-        in_session.committed_state[name] = given.committed_state[name]
+        originals_of(in_session)[name] = originals_of(given)[name]
 
 
 def _contradiction(state: State, name: str) -> InvalidInputError:

@@ -13,8 +13,9 @@ import sqlalchemy as sa
 from sqlalchemy.orm import ONETOMANY, RelationshipProperty, Session, aliased
 from sqlalchemy.orm.attributes import instance_state
 
+from mesh_storage.adapters.sqlalchemy import originals_of, parents_of
+from mesh_storage.adapters.sqlalchemy.relationship_changes import RelationshipChange, State
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.orm.fallback.relationship_changes import RelationshipChange, State
 from mesh_storage.orm.model_info import model_of
 
 
@@ -28,7 +29,7 @@ def skip_moved_children(session: Session, given: Iterable[Any], reachable: Itera
     for state in map(instance_state, reachable):
         for change in RelationshipChange.find_all(state):
             if change.relationship.direction is ONETOMANY and state.has_identity:
-                orphans = [child for child in change.deleted if child.parents.get(id(change.relationship)) is False]
+                orphans = [child for child in change.deleted if parents_of(child).get(id(change.relationship)) is False]
                 if children := [child for child in orphans if child.has_identity and child not in requested]:
                     removals[change.relationship][change] = children
     has_skipped = False
@@ -71,7 +72,7 @@ def _has_unwritten_removal(session: Session, change: RelationshipChange) -> bool
     kept: set[Any] = set()
     for child in change.current:
         # A detached child stays in its former parent's collection when it is assigned to another parent.
-        parent = child.parents.get(id(change.relationship), change.state)
+        parent = parents_of(child).get(id(change.relationship), change.state)
         if parent is not False and parent.key == change.state.key:
             kept.add(child.key)
     removed = [child for child in change.original if child.has_identity and child.key not in kept]
@@ -84,10 +85,10 @@ def _has_unwritten_removal(session: Session, change: RelationshipChange) -> bool
 def _forget_removal(change: RelationshipChange, children: list[State]) -> None:
     change.forget(children)
     for child in children:
-        child.parents.pop(id(change.relationship), None)
+        parents_of(child).pop(id(change.relationship), None)
         if change.backref is not None and child.dict.get(change.backref) is None:
             child.dict.pop(change.backref, None)
-            child.committed_state.pop(change.backref, None)
+            originals_of(child).pop(change.backref, None)
 
 
 def _read_parent_keys(

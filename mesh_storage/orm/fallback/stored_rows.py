@@ -10,10 +10,10 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import array
 from sqlalchemy.orm import InstanceState, RelationshipProperty, Session, aliased
 
+from mesh_storage.adapters.sqlalchemy.relationship_changes import RelationshipChange
 from mesh_storage.orm.column_codecs import NUMBER, is_sql, stored_type
 from mesh_storage.orm.column_defaults import Names
 from mesh_storage.orm.fallback import reading
-from mesh_storage.orm.fallback.relationship_changes import RelationshipChange
 from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
 

@@ -15,6 +15,7 @@ from sqlalchemy.orm import InstanceState, Session, make_transient
 from sqlalchemy.orm.attributes import flag_modified, instance_dict, set_committed_value
 from sqlalchemy.orm.exc import StaleDataError
 
+from mesh_storage.adapters.sqlalchemy import events_of, originals_of
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.orm.bulk_refresh import reload_columns
@@ -205,7 +206,7 @@ class Writer:
         for name in columns.fixed & attributes.keys():
             del attributes[name]
         values = {name: value for name, value in attributes.items() if name in columns.writable and value is not None}
-        if columns.required and not (model.mapper.dispatch.before_insert or self.session.dispatch.before_flush):
+        if columns.required and not (events_of(model.mapper).before_insert or events_of(self.session).before_flush):
             # No listener is registered that could supply a missing required value during the flush. Treat each missing
             # value as None, so that validation reports it now.
             values = dict.fromkeys(columns.required) | values
@@ -237,15 +238,15 @@ class Writer:
         state = sa.inspect(entity)
         version = preparer.columns.version
         attributes = state.dict
-        for name in (state.committed_state.keys() & model.columns.keys()) - values.keys():
-            original = state.committed_state.pop(name)
+        for name in (originals_of(state).keys() & model.columns.keys()) - values.keys():
+            original = originals_of(state).pop(name)
             if name in preparer.columns.overwritten | preparer.columns.kept and name != version:
                 attributes.pop(name, None)
                 state.expired_attributes.add(name)
             # Keep the attribute marked as assigned, even if its value is unchanged. A Session calls the update
             # listeners in that case too.
             elif name in preparer.columns.writable:
-                state.committed_state[name] = original
+                originals_of(state)[name] = original
         for name, value in values.items():
             if (
                 name in model.documents or attributes.get(name, ...) is not value
@@ -276,13 +277,13 @@ class Writer:
                 attributes[name] = values[name]
                 flag_modified(entity, name)
                 if not is_sql(values[name].__class__) and not _is_equal(model, name, values[name], row.get(name)):
-                    state.committed_state[name] = row.get(name)  # Record the old value for the attribute history.
+                    originals_of(state)[name] = row.get(name)  # Record the old value for the attribute history.
             elif name in from_row or attributes.get(name) is None:
                 _set_loaded(entity, name, row.get(name))
             else:
                 set_committed_value(entity, name, attributes[name])
         state.key = sa.inspect(stored).key
-        state.modified = bool(state.committed_state)
+        state.modified = bool(originals_of(state))
 
     def _load_stored(self, model: ModelInfo[Any], key: Sequence[Any], expected: object, *, lock: bool) -> Any:
         (stored,) = find_stored(self.reader, model.keys, [(model, key)], lock=lock)

@@ -9,9 +9,8 @@ from typing import Any, NamedTuple
 import psycopg
 from psycopg import BaseConnection
 from psycopg.abc import AdaptContext, Buffer
-from psycopg.adapt import AdaptersMap, Loader, Transformer
+from psycopg.adapt import AdaptersMap, Loader
 from psycopg.pq import Format
-from psycopg.pq.abc import PGresult
 
 MIN_TIME = datetime.min.replace(tzinfo=UTC)
 """The value returned for `-infinity` and for timestamps before the year 1."""
@@ -63,7 +62,7 @@ def register(cursor: psycopg.Cursor[Any] | psycopg.AsyncCursor[Any]) -> None:
     """Register a loader for out-of-range timestamps on the cursor's connection, for use by SQLAlchemy sessions.
 
     The cursor itself keeps psycopg's loader, because a loader written in Python adds about 50% to the cost of loading a
-    row. Repositories call `read_again` instead when psycopg's loader fails.
+    row. Repositories call `make_clamping_context` instead when psycopg's loader fails.
     """
     cursor.connection.adapters.register_loader(_TYPE, _TextLoader)
 
@@ -74,11 +73,9 @@ def nearest(time: str, kind: str = _TYPE) -> str:
     return f"CASE WHEN {time} < {first} THEN {first} WHEN {time} > {last} THEN {last} ELSE {time} END"
 
 
-def read_again(result: PGresult, context: AdaptContext) -> list[tuple[Any, ...]]:
-    """Reload all rows of a result after psycopg's loader has failed on an out-of-range timestamp."""
+def make_clamping_context(context: AdaptContext) -> AdaptContext:
+    """Return a copy of `context` whose loaders accept out-of-range timestamps."""
     adapters = AdaptersMap(context.adapters)
     adapters.register_loader(_TYPE, _BinaryLoader)
     adapters.register_loader(_TYPE, _TextLoader)
-    transformer = Transformer(_Context(adapters, context.connection))
-    transformer.set_pgresult(result)
-    return transformer.load_rows(0, result.ntuples, tuple)
+    return _Context(adapters, context.connection)

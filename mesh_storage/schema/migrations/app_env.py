@@ -6,7 +6,7 @@ import functools
 import logging.config
 import re
 from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -15,6 +15,7 @@ import sqlalchemy
 import sqlalchemy.exc
 from pydantic import SecretStr
 
+from mesh_storage.adapters.alembic import get_command, get_options, nested_in
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
 from mesh_storage.models import alembic_hooks, name_collisions, table_names
 from mesh_storage.schema import deploy
@@ -164,7 +165,7 @@ class _Environment:
         }
 
     def run_offline(self) -> None:
-        is_upgrade = self._is_upgrade()
+        is_upgrade = get_command(self._migration) == "upgrade"
         self._context.configure(on_version_apply=self._callbacks, **OFFLINE | self._options)
         if is_upgrade:
             self._context.static_output(_OFFLINE_NOTICE.format(deploy.head()))
@@ -193,7 +194,7 @@ class _Environment:
         with database_choice.opened(self._context.config, url, settings) as server:
             require_session(server)
             if server.embedded is not None:
-                with self._nested_command():
+                with nested_in(self._migration):
                     deploy.ensure(server)
             with runner.migration_lock(server.connect) as check_lock, _translated_timeouts():
 
@@ -229,7 +230,7 @@ class _Environment:
 
     def _upgrade_library(self, connection: sqlalchemy.Connection, *check_lock: Callable[[], object]) -> None:
         if self._needs_library_upgrade(connection):
-            with self._nested_command():
+            with nested_in(self._migration):
                 library_upgrade.run(connection, *check_lock)
 
     def _check_table_names(self, namespace: str | None = None) -> None:
@@ -237,27 +238,20 @@ class _Environment:
             name_collisions.check_declared(table, namespace)
 
     def _needs_library_upgrade(self, connection: sqlalchemy.Connection) -> bool:
-        if not self._is_upgrade():
+        if get_command(self._migration) != "upgrade":
             return False
         self._check_table_names(connection.dialect.default_schema_name)
-        target = self._environment.context_opts.get("destination_rev")
+        target = get_options(self._migration).get("destination_rev")
         if isinstance(target, str) and not _RELATIVE_REVISION.search(target):
             # Resolve the target revision now, so that an unknown revision fails before anything is deployed.
             self._context.script.get_revisions(target)
         return library_upgrade.is_needed(connection)
 
-    def _is_upgrade(self) -> bool:
-        """Return whether the command is `upgrade`. Alembic has no public API for this; see test_dependencies.py."""
-        return getattr(self._environment.context_opts.get("fn"), "__name__", None) == "upgrade"
-
-    def _nested_command(self) -> AbstractContextManager[None]:
-        return alembic_hooks.nested_in(self._environment)
-
     @functools.cached_property
-    def _environment(self) -> Any:
-        """The `EnvironmentContext` for which the module `alembic.context` is a proxy."""
+    def _migration(self) -> Any:
+        """A `MigrationContext` without a connection, which describes the running command."""
         self._context.configure(dialect_name="postgresql")
-        return self._context.get_context().environment_context
+        return self._context.get_context()
 
     def _run_on(self, connection: sqlalchemy.Connection, *after_each: Callable[..., object]) -> None:
         """Run the migrations on a connection, and grant privileges on new tables after each revision."""

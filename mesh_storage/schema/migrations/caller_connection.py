@@ -10,8 +10,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import sqlalchemy
-import sqlalchemy.util
 
+from mesh_storage.adapters.sqlalchemy import await_only
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import execute, is_autocommit, literals, rows, value
@@ -150,6 +150,6 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
         if time.monotonic() > deadline:
             raise runner.turn_timed_out(timeout)
         if connection.dialect.is_async:
-            sqlalchemy.util.await_only(asyncio.sleep(runner.POLL_INTERVAL_S))
+            await_only(asyncio.sleep(runner.POLL_INTERVAL_S))
         else:
             time.sleep(runner.POLL_INTERVAL_S)

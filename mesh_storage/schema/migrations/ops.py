@@ -19,6 +19,7 @@ from typing import Any
 import sqlalchemy.exc
 from alembic import op
 
+from mesh_storage.adapters.alembic import get_options, is_offline
 from mesh_storage.schema.migrations import frozen_sql, lock_timeouts, runner
 from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
@@ -80,7 +81,7 @@ def run_frozen(revision: str, part: str) -> None:
 
 def _query(query: str, *parameters: object) -> list[Any]:
     """Return the rows of a query, or an empty list in offline (`--sql`) mode."""
-    return [] if op.get_context().as_sql else rows(op.get_bind(), query, *parameters)
+    return [] if is_offline() else rows(op.get_bind(), query, *parameters)
 
 
 def is_distributed() -> bool:
@@ -135,14 +136,14 @@ def begin_with(work: Callable[[], None]) -> None:
             _end_transaction()  # Release the locks, so that no other session is blocked during the retry delay.
             raise
 
-    if op.get_context().as_sql or _in_callers_transaction():
+    if is_offline() or _in_callers_transaction():
         work()
     else:
         runner.retry_while_locked(attempt)
 
 
 def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
-    offline = op.get_context().as_sql
+    offline = is_offline()
     oids: list[Any] = [] if offline else [oid_of(op.get_bind(), table) for table in tables]
     if not all(oids):
         return
@@ -240,7 +241,7 @@ def create_index(
     Raises:
         InUseError: A long-running transaction would prevent the index build from finishing.
     """
-    online = not op.get_context().as_sql
+    online = not is_offline()
     if _query("SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid", name):
         return
     concurrently = "" if _in_callers_transaction() else "CONCURRENTLY "
@@ -269,7 +270,7 @@ def announce_lost_grants(*names: str) -> None:
 
     Log a warning for the privileges that the next upgrade will not grant again.
     """
-    if op.get_context().as_sql:
+    if is_offline():
         return
     existing = [name for name in names if oid_of(op.get_bind(), name)]
     lost = column(op.get_bind(), _GRANTS, existing, [*granted_by_upgrade(op.get_bind())])
@@ -294,7 +295,7 @@ def drop_index(name: str) -> None:
 
 
 def _in_callers_transaction() -> bool:
-    return bool(op.get_context().opts.get("in_callers_transaction"))
+    return bool(get_options(op.get_context()).get("in_callers_transaction"))
 
 
 def _await_old_transactions() -> None:

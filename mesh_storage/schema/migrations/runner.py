@@ -13,9 +13,9 @@ import sqlalchemy
 import sqlalchemy.event
 import sqlalchemy.exc
 
+from mesh_storage.adapters.sqlalchemy.listeners import SilentConnection
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.postgres.connect import session_settings
-from mesh_storage.postgres.events.listeners import SilentConnection
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import lock_timeouts
 from mesh_storage.schema.sql_helpers import Driver, execute, numbers, quoted, rows, value

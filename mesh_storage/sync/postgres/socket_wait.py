@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import select
 
-from psycopg import waiting
+from mesh_storage.adapters.psycopg import wait, wait_poll
 
 MAY_BLOCK_MS = 5
 """Milliseconds that a thread may block on the socket before it checks its deadline."""
@@ -15,7 +15,7 @@ class SocketWaiter:
 
     def __init__(self) -> None:
         # psycopg chooses its function at import. If gevent has patched since then, it would block all greenlets.
-        self.wait = waiting.wait_poll if select.select.__module__.startswith("gevent") else waiting.wait
+        self.wait = wait_poll if select.select.__module__.startswith("gevent") else wait
 
     def close(self) -> None:
         """Do nothing. Only the async API has to unregister the socket from an event loop."""

@@ -13,7 +13,7 @@ import psycopg
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.pool import PoolProxiedConnection, PoolResetState
 
-from mesh_storage.postgres.events.execution import emit_connect_error
+from mesh_storage.adapters.sqlalchemy.execution import emit_connect_error
 
 _WAS_RESET = PoolResetState(transaction_was_reset=True, terminate_only=False, asyncio_safe=True)
 
@@ -25,7 +25,7 @@ class PoolEntry(PoolProxiedConnection):
         """Open a connection, which emits `first_connect` and `connect`."""
         self._events = engine.pool.dispatch
         try:
-            self._connection_record = engine.pool._create_connection()  # noqa: SLF001 - see test_dependencies.py
+            self._connection_record = engine.pool._create_connection()
         except psycopg.Error as error:
             emit_connect_error(engine, error)
             raise

@@ -5,20 +5,18 @@ up to five measurements. OpenTelemetry has no API for recording many values, so 
 aggregations through private attributes. If anything there is unexpected, every value takes the public API instead.
 tests/telemetry/test_bulk_recording.py compares both ways.
 """
-# ruff: noqa: SLF001
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from opentelemetry.context import Context
 from opentelemetry.metrics import Counter, Histogram
-
-from mesh_storage.telemetry.attributes import Attributes
 
 T = TypeVar("T")
 
@@ -29,10 +27,16 @@ _EXEMPLAR_FILTERS = ("TraceBasedExemplarFilter", "AlwaysOffExemplarFilter")
 """The SDK's filters that take no exemplar from a measurement without a span."""
 
 
+def follow_tracer(tracer: object) -> Callable[[], object]:
+    """Return a function that returns the tracer behind the global provider's proxy, or else `tracer` itself."""
+    # The public `get_tracer_provider` reads the environment, which took 7 % of a busy event loop's time.
+    return partial(getattr, tracer, "_tracer", tracer)
+
+
 class Series:
     """The unrecorded measurements of one instrument with one set of attributes. Threads may share a series."""
 
-    def __init__(self, instrument: Histogram | Counter, attributes: Attributes) -> None:
+    def __init__(self, instrument: Histogram | Counter, attributes: Mapping[str, Any]) -> None:
         self._instrument = instrument
         self._record = instrument.add if isinstance(instrument, Counter) else instrument.record
         self._attributes = attributes
@@ -80,7 +84,7 @@ def _take(buffer: deque[T], count: int) -> list[T]:
     return taken
 
 
-def _aggregate(instrument: Any, attributes: Attributes, values: Sequence[float]) -> bool:
+def _aggregate(instrument: Any, attributes: Mapping[str, Any], values: Sequence[float]) -> bool:
     """Add the values to the aggregation of every reader and view, or return False without adding any."""
     instrument = getattr(instrument, "_real_instrument", instrument)  # The global provider may have been set later.
     if not instrument.__class__.__module__.startswith(_SDK) or min(values) < 0:
@@ -105,7 +109,7 @@ def _aggregate(instrument: Any, attributes: Attributes, values: Sequence[float])
     return True
 
 
-def _find_aggregation(stream: Any, attributes: Attributes) -> Any:
+def _find_aggregation(stream: Any, attributes: Mapping[str, Any]) -> Any:
     """Return a view's aggregation for the attributes. There is none above its cardinality limit."""
     keys = stream._view._attribute_keys
     kept = attributes if keys is None else {key: value for key, value in attributes.items() if key in keys}

@@ -104,16 +104,16 @@ class RelationshipChange:
         """Record a change of a collection that is not loaded. SQLAlchemy's public ways to do this fire events."""
         state: Any = self.state
         if self._is_query:
-            history = state.manager[self._name].impl._modified_event(state, state.dict)  # noqa: SLF001
+            history = state.manager[self._name].impl._modified_event(state, state.dict)
             queue = state.committed_state[self._name] = copy(history)
         else:
             state.committed_state[self._name] = LoaderCallableStatus.NO_VALUE
-            queue = state._get_pending_mutation(self._name)  # noqa: SLF001
+            queue = state._get_pending_mutation(self._name)
         queue.added_items = queue.added_items.__class__(_objects(added))
         queue.deleted_items = queue.deleted_items.__class__(_objects(deleted))
 
     def _drop_queued(self) -> None:
-        self.state._pending_mutations.pop(self._name, None)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        self.state._pending_mutations.pop(self._name, None)  # pyright: ignore[reportPrivateUsage]
 
 
 def _objects(states: Iterable[State]) -> list[Any]:

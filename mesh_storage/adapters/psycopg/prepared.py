@@ -53,6 +53,7 @@ class Prepared:
         self.by_index: bool | None = None
         """Whether this connection plans the statement with the settings of `index_plans`."""
         self.transformer = Transformer(context)
+        self.dump = self.transformer.dump_sequence
         self.names: dict[tuple[int, ...] | None, bytes] = {}
         """The server-side names of the prepared statement, keyed by parameter types."""
         self._prepared_at = clock.now()
@@ -83,7 +84,9 @@ class Prepared:
         try:
             return transformer.load_rows(0, result.ntuples, tuple)
         except psycopg.DataError:
-            return timestamps.read_again(result, self._context)
+            clamping = Transformer(timestamps.make_clamping_context(self._context))
+            clamping.set_pgresult(result)
+            return clamping.load_rows(0, result.ntuples, tuple)
         finally:
             # Free the result now, because the transformer would otherwise keep it in memory until the next execution.
             if keep:

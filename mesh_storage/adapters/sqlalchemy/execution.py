@@ -15,8 +15,8 @@ from sqlalchemy.engine import ExceptionContext, IteratorResult
 from sqlalchemy.engine.result import SimpleResultMetaData
 from sqlalchemy.exc import DBAPIError
 
+from mesh_storage.adapters.sqlalchemy.listeners import Listener
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres.events.listeners import Listener
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 
 Send = Callable[[Statement, Parameters], tuple[list[Row], PGresult | None]]
@@ -29,7 +29,7 @@ def execute_with_events(
     connection: Any, by_event: dict[str, list[Listener]], statement: Statement, parameters: Any, send: Send
 ) -> list[Row]:
     """Execute a statement between its events, with any changes that listeners make to its SQL and parameters."""
-    if connection._has_events:  # noqa: SLF001 - listeners may be registered on the `Connection` object itself
+    if connection._has_events:
         by_event = by_event | {event: [*getattr(connection.dispatch, event)] for event in _OF_CONNECTION}
     dialect = connection.dialect
     options = connection.get_execution_options()

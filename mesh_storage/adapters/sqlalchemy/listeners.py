@@ -83,7 +83,7 @@ class ListenerTracker:
 
         SQLAlchemy does not announce new listeners. Every repository call makes this check, so it has to be fast.
         """
-        has_events = self._engine._has_events or self._dialect._has_events or _CONNECTION_CLASS.get("_has_events")  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        has_events = self._engine._has_events or self._dialect._has_events or _CONNECTION_CLASS.get("_has_events")  # pyright: ignore[reportPrivateUsage]
         # A pool has no such flag. Its class may have the library's own listener from `models/alembic_hooks.py`.
         if not has_events and len(self._checkout) == self._own_checkouts and not any(self._other_pool_queues):
             return _NO_LISTENERS
@@ -165,7 +165,7 @@ def _silence(*targets: Any) -> None:
 
 def _collections(dispatch: Any) -> Iterator[tuple[str, Any]]:
     """Yield each event of one object, with the object's own collection of listeners."""
-    for event in dispatch._event_names:  # noqa: SLF001 - see test_dependencies.py
+    for event in dispatch._event_names:
         yield event, getattr(dispatch, event).for_modify(dispatch)
 
 

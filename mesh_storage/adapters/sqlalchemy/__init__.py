@@ -1,0 +1,105 @@
+"""SQLAlchemy's undocumented APIs. The accessors are `attrgetter` objects, which run no Python code."""
+# pyright: reportPrivateUsage=false
+
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager
+from functools import cache
+from operator import attrgetter, methodcaller
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
+from sqlalchemy.sql import operators
+from sqlalchemy.sql.base import ExecutableOption as ExecutableOption
+from sqlalchemy.sql.elements import SQLCoreOperations as SQLCoreOperations
+from sqlalchemy.util import await_only as await_only
+from sqlalchemy.util import get_annotations as get_annotations
+from sqlalchemy.util import greenlet_spawn as greenlet_spawn
+
+STATE = "_sa_instance_state"
+"""The key of the instance state in a mapped object's `__dict__`."""
+SESSION_EVENT_NAMES: list[str] = attrgetter("dispatch._event_names")(object.__new__(Session))
+INSTANCE_EVENT_WRAPPER = "sqlalchemy.orm.events.InstanceEvents._listen.<locals>.wrap"
+
+originals_of: Callable[[InstanceState[Any]], dict[str, Any]] = attrgetter("committed_state")
+"""Return the live mapping from each modified attribute to its value before the change."""
+parents_of: Callable[[InstanceState[Any]], dict[int, Any]] = attrgetter("parents")
+"""Return the live mapping from a relationship's `id` to the parent's state, or to False for an orphan."""
+events_of: Callable[[object], Any] = attrgetter("dispatch")
+"""Return an object with an attribute per event, which is true if the event has listeners, and emits it if called."""
+has_listeners: Callable[[sa.Engine | sa.Connection | sa.Dialect], bool] = attrgetter("_has_events")
+options_of: Callable[[sa.Executable], Iterable[object]] = attrgetter("_with_options")
+populates_existing: Callable[[ORMExecuteState], bool] = attrgetter("load_options._populate_existing")
+emit_before_commit: Callable[[SessionTransaction], None] = methodcaller("_prepare_impl")
+copy_parameter: Callable[[sa.BindParameter[Any]], sa.BindParameter[Any]] = methodcaller("_clone", maintain_key=True)
+
+
+def cache_key(elements: list[Any]) -> Any:
+    """Return the SQLAlchemy cache key of the expressions.
+
+    The result's `key` attribute does not depend on the parameter values, which are in its `bindparams` attribute.
+    """
+    return sa.ClauseList._construct_raw(operators.comma_op, elements)._generate_cache_key()
+
+
+@cache
+def dialect() -> sa.Dialect:
+    """Return the dialect used to compile statements, with the flags that an engine would detect on connecting."""
+    postgres: Any = sa.make_url("postgresql+psycopg://").get_dialect()()
+    postgres._backslash_escapes = postgres._has_native_hstore = False
+    return postgres  # type: ignore[no-any-return]
+
+
+def get_listeners(target: Any, event: str) -> tuple[Collection[Any], Collection[Any]]:
+    """Return an event's class-level and instance-level listeners. SQLAlchemy modifies both collections in place."""
+    collection = getattr(target.dispatch, event).for_modify(target.dispatch)
+    return collection.parent_listeners, collection.listeners
+
+
+def find_own_events(session: Session, events: Iterable[str]) -> list[str]:
+    """Return those of the events that have a listener on the session object itself."""
+    dispatch = session.dispatch
+    return [name for name in events if getattr(dispatch, name).listeners]
+
+
+def copy_listeners(source: Session, target: Session, events: tuple[str, ...], *, replace: bool) -> None:
+    """Copy the listeners that are registered on one session object to another."""
+    for name in events:
+        if listeners := getattr(source.dispatch, name).listeners:
+            existing = getattr(target.dispatch, name).for_modify(target.dispatch).listeners
+            # The constructor of the application's session class may have registered the same listeners on both
+            # sessions. Avoid registering a listener twice.
+            if replace:
+                existing.clear()
+            existing.extend([listener for listener in listeners if listener not in existing])
+
+
+class _NoTransaction:
+    """A no-op stand-in for the connection's transaction in a private session."""
+
+    is_active = True
+
+    def rollback(self) -> None:
+        """Do nothing, because the unit of work decides whether to roll back, and to which savepoint."""
+
+    close = commit = rollback
+
+
+def disown_transaction(session: Any) -> None:
+    """Keep a session from ending its connection's transaction, even if a flush fails."""
+    connection = session.connection()
+    joined = session.get_transaction()._connections
+    joined.update(dict.fromkeys(joined, (connection, _NoTransaction(), False, False)))
+
+
+class HookedSession(Session):
+    """A session that can tell an autoflush from an explicit flush."""
+
+    def _wrap_autoflush(self) -> AbstractContextManager[None]:
+        raise NotImplementedError
+
+    def _autoflush(self) -> None:
+        wrapper = self._wrap_autoflush()
+        if self.autoflush:
+            with wrapper:
+                super()._autoflush()
