@@ -242,7 +242,7 @@ class AsyncConsumer:
                     logger.debug("delivery failed", exc_info=error)
                     self._count(error, "retried")
                     return []
-                lost = started and context.transaction.is_lost
+                lost = started and context.transaction.checkout.is_lost
                 if len(call.deliveries) > 1:
                     return await self._split(call.deliveries, error, lost=lost)
                 if isinstance(error, (ConflictError, SerializationError)):

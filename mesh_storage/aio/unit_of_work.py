@@ -169,7 +169,8 @@ class AsyncUnitOfWork:
                 may not have reached the synchronous standby.
         """
         try:
-            await (self._transaction.commit() if self._transaction.options.fence is None else self._commit_fenced())
+            transaction = self._transaction
+            await (transaction.commit() if transaction.checkout.options.fence is None else self._commit_fenced())
         except BaseException as error:
             if self._telemetry is not None:
                 self._telemetry.note_commit(error)

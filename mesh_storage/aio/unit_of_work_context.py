@@ -79,7 +79,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                     await self._leave_uncommitted(error)
             finally:
                 self._is_open = False
-                await transaction.pool.release(transaction)
+                await transaction.checkout.pool.release(transaction)
                 seconds = now() - self._started_at
                 if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
                     calls = None if telemetry is None else telemetry.calls

@@ -16,6 +16,7 @@ from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.states import OPEN, RELEASED, WITH_EVENTS
 from mesh_storage.util.clock import now
 
 Ts = TypeVarTuple("Ts")
@@ -51,14 +52,15 @@ class AsyncLazyTransaction(AsyncTransaction):
             # Fail the transaction, so that the delivery is not acknowledged if the handler catches this error.
             except MeshStorageError as error:
                 raise self.fail(error) from error.__cause__
-            if self.closed:  # The handler returned while another task or thread was still acquiring the connection.
+            if self.state is not OPEN:  # The handler returned while another task or thread was connecting.
                 await self.pool.release(lent)
                 raise self._unusable_error()
-            needs_begin = self.needs_begin
-            failure = self.failure
-            self.exchange(lent)
-            self.needs_begin = needs_begin or self._emits_events or self.pool.pooler is not None
-            self.failure = failure
+            checkout = lent.checkout
+            checkout.failure = self.checkout.failure
+            # A repository may have chosen whether to send BEGIN, but listeners and a pooler always need it.
+            if checkout.begin_mode < WITH_EVENTS and checkout.pool.pooler is None:
+                checkout.begin_mode = self.checkout.begin_mode
+            self.checkout = checkout
             self.connected_at = now()
         finally:
             self._busy.release()
@@ -87,6 +89,6 @@ class AsyncLazyTransaction(AsyncTransaction):
         In that case, there is nothing to return to the pool.
         """
         if self.connected_at is None:
-            self.closed = True
+            self.state = RELEASED
             if self.session is not None:
                 await call_sqlalchemy(self.session.close)

@@ -53,6 +53,7 @@ from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.observer_protocols import PoolObserver
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.slow_log import SlowLog
+from mesh_storage.postgres.transaction.states import OPEN, RELEASED
 from mesh_storage.settings import Settings
 from mesh_storage.sharding.number_reserve import NumberReserve
 from mesh_storage.sharding.shard_map import ShardMap
@@ -212,7 +213,7 @@ class AsyncPool:
                 connection = None
                 is_replacement = True
             if self.observer is not None:
-                transaction.lent_at = self.observer.lent(started)
+                transaction.checkout.lent_at = self.observer.lent(started)
         except BaseException:
             if connecting is None or connecting.done():
                 await self._give_up(connection, connecting, has_slot)
@@ -228,23 +229,22 @@ class AsyncPool:
         if transaction.process.is_inherited:
             keep_for_parent(transaction)
             return
-        if transaction.closed:  # The connection was already released, and another transaction may be using it by now.
+        if transaction.state is not OPEN:  # Another transaction may be using the connection by now.
             return
-        connection = transaction.connection
-        transaction.fall_back = None
+        connection = transaction.checkout.connection
+        transaction.checkout.fall_back = None
         try:
-            transaction.closed = (
-                transaction.is_reusable() and connection in self._lent and not connection.events.needs_checkin
-            )
+            if transaction.is_reusable() and connection in self._lent and not connection.events.needs_checkin:
+                transaction.state = RELEASED
         finally:  # This must also run after Ctrl-C.
-            if transaction.closed:
+            if transaction.state is RELEASED:
                 self._lent.remove(connection)
                 self._idle.append(connection)
                 self._semaphore.release()
             else:
                 await run_to_end(self._clean_up, transaction)
         if self.observer is not None:
-            self.observer.returned(transaction.lent_at)
+            self.observer.returned(transaction.checkout.lent_at)
         if self.closed:
             await self._discard_idle()
 
@@ -387,7 +387,7 @@ class AsyncPool:
         connection = transaction.connection
         is_reusable = False
         try:
-            if transaction.is_lost:
+            if transaction.checkout.is_lost:
                 self._lost_at = now()
             is_reusable = (
                 await transaction.close() and connection in self._lent and connection.opened_at > self._lost_at
@@ -403,7 +403,7 @@ class AsyncPool:
                     if is_reusable:
                         self._idle.append(connection)
                     self._semaphore.release()
-            if self.closed or transaction.is_lost:
+            if self.closed or transaction.checkout.is_lost:
                 await self._discard_idle()
 
     async def _discard_spare(self) -> None:

@@ -103,7 +103,7 @@ async def read_in_session(
     try:
         result = await _run(transaction, model.read_footprint, lambda session: work(session, *args))
     except MeshStorageError as error:
-        if transaction.fall_back is None or not await transaction.fall_back(error):
+        if transaction.checkout.fall_back is None or not await transaction.checkout.fall_back(error):
             raise
         return await read_in_session(transaction, model, work, *args, rows=rows)
     transaction.has_results = True
@@ -232,12 +232,12 @@ def _translate(
 ) -> Exception:
     """Translate an error that did not come from the server. An exception raised by a listener is returned unchanged."""
     if isinstance(error, (StaleDataError, ObjectDeletedError)):
-        return transaction.failure or StaleRowError(has_written=has_written)
+        return transaction.checkout.failure or StaleRowError(has_written=has_written)
     if isinstance(error, sqlalchemy.exc.SQLAlchemyError):
         error = InvalidInputError(
             f"SQLAlchemy rejected the call: {error}", field="entities" if footprint.writes else "load"
         )
-    if has_written and transaction.failure is None:  # A partially executed call must not be committed.
+    if has_written and transaction.checkout.failure is None:  # A partially executed call must not be committed.
         message = f"a listener raised {type(error).__name__} after the call had written a row; roll back"
         transaction.fail(error if isinstance(error, MeshStorageError) else MeshStorageError(message))
     return error

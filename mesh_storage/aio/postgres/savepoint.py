@@ -11,6 +11,7 @@ from mesh_storage.aio.postgres.deadline_connection import LOST
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.models.object_rollback import UndoLog
+from mesh_storage.postgres.transaction.states import OPEN
 
 
 @asynccontextmanager
@@ -71,8 +72,8 @@ async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseExce
             await call_sqlalchemy(transaction.session.leave_savepoint, error)
     finally:
         transaction.savepoints = transaction.savepoints[:-1]
-        if not transaction.closed and connection.pgconn.transaction_status != LOST:
-            transaction.failure = None
+        if transaction.state is OPEN and connection.pgconn.transaction_status != LOST:
+            transaction.checkout.failure = None
             with connection.grace():
                 sql = b"ROLLBACK TO %b; RELEASE %b" % (name, name)
                 await transaction.perform(_end, transaction, "rollback_savepoint", name, sql)

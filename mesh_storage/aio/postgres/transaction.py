@@ -10,6 +10,7 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Protocol, Self, TypeVar, TypeVarTuple
 
@@ -54,6 +55,16 @@ from mesh_storage.postgres.transaction.options import (
     RELAX_ONE,
     TransactionOptions,
 )
+from mesh_storage.postgres.transaction.states import (
+    AUTOCOMMIT,
+    DISCARDED,
+    OPEN,
+    PIPELINED,
+    RELEASED,
+    WITH_CHECKOUT,
+    WITH_EVENTS,
+    BeginMode,
+)
 from mesh_storage.sharding.number_reserve import NumberReserve
 from mesh_storage.sharding.shard_map import ShardMap
 from mesh_storage.util.clock import now
@@ -68,11 +79,6 @@ Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
 _NO_OP = nullcontext()
-_OF_CONNECTION = (
-    *("pool", "connection", "options", "needs_begin", "failure", "is_lost", "lent_at", "fall_back"),
-    *("_emits_events", "_repeats_checkout"),
-)
-"""The attributes that move with a connection from one transaction to another."""
 
 
 class AsyncLender(Protocol):
@@ -93,27 +99,35 @@ class AsyncLender(Protocol):
     async def release(self, transaction: AsyncTransaction) -> None: ...
 
 
+@dataclass(slots=True, eq=False)
+class AsyncCheckout:
+    """One loan of a pooled connection. A transaction replaces it when it connects lazily or leaves a replica."""
+
+    pool: AsyncLender
+    connection: AsyncServerConnection
+    options: TransactionOptions
+    begin_mode: BeginMode
+    failure: MeshStorageError | None = None
+    is_lost: bool = False
+    """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
+    lent_at: float = 0.0
+    """The time at which the connection was acquired. It is set only when telemetry is enabled."""
+    fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
+    """On a replica, a callback that tries to move a failed transaction to the primary, and returns True on success."""
+
+
 class AsyncTransaction:
     """The database transaction of one unit of work. Leaving a `with` block returns the connection to its pool.
 
     After a failed statement, only a rollback is possible, as in PostgreSQL.
     """
 
-    is_lost = False
-    """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
-    lent_at = 0.0
-    """The time at which the connection was acquired. It is set only when telemetry is enabled."""
-    fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
-    """A callback that is set only on a replica. After an error, the callback tries to move the transaction to the
-    primary, and returns True on success."""
     position: str | None = None
     """The WAL position of the last commit, if `position=True` was requested."""
     savepoints: tuple[UndoLog, ...] = ()
     """The undo log of each open savepoint."""
     autocommitted: Committed = "no"
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
-    _repeats_checkout = False
-    """Whether a `checkout` listener has left its SQL uncommitted, so that its effect may end with the transaction."""
     _undo_log: UndoLog | None = None
     _lock_limit: tuple[bytes, ...] = ()
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
@@ -121,36 +135,45 @@ class AsyncTransaction:
     def __init__(
         self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
     ) -> None:
-        self.pool = pool
-        self.connection = connection
-        self.options = options
         self.process = Process.current
-        self.closed = False
+        self.state = OPEN
         self.has_results = False
-        self.failure: MeshStorageError | None = None
         self.session: AsyncJoinedSession | None = None
-        self.needs_begin = (
+        needs_begin = (
             pool.pooler is not None
             or not (options.read_only or options.autocommit)
             or (options.isolation is not None and options.has_snapshot)
         )
-        """Whether BEGIN must be sent. Reads at READ COMMITTED need no BEGIN, because each statement takes a new
-        snapshot anyway."""
+        self.checkout = AsyncCheckout(pool, connection, options, PIPELINED if needs_begin else AUTOCOMMIT)
         is_relaxed = options.autocommit and options.durability == "relaxed"
         self._autocommit_prefix: tuple[bytes, ...] = (RELAX_ONE,) if is_relaxed else ()
         """The commands to send before a statement in autocommit mode."""
-        self._emits_events = False
-        """Whether each transaction begins and ends through SQLAlchemy, for the sake of listeners."""
         self._changes_versions = False
         self._busy = threading.Lock()
-        self._is_abandoned = False
         connection.deadline = deadline
         connection.unreplicated = False
+
+    @property
+    def pool(self) -> AsyncLender:
+        return self.checkout.pool
+
+    @property
+    def connection(self) -> AsyncServerConnection:
+        return self.checkout.connection
+
+    @property
+    def options(self) -> TransactionOptions:
+        return self.checkout.options
+
+    @property
+    def needs_begin(self) -> bool:
+        return self.checkout.begin_mode is not AUTOCOMMIT
 
     async def check_out(self, listeners: Listeners, until: float | None) -> None:
         """Prepare the transaction for listeners, and emit the checkout events in the caller's thread or task."""
         connection = self.connection
-        events = self.connection.events
+        checkout = self.checkout
+        events = connection.events
         if listeners.on_checkout or events.needs_checkout:
             deadline = connection.deadline
             try:
@@ -160,51 +183,43 @@ class AsyncTransaction:
             except DRIVER_ERRORS as error:
                 raise translate(error) from error
             connection.deadline = deadline
-            self.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
-            self._repeats_checkout = connection.pgconn.transaction_status != IDLE
-        if listeners.on_transaction or self._repeats_checkout or listeners.by_event["engine_connect"]:
-            self._emits_events = self.needs_begin = True
+            checkout.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
+            if connection.pgconn.transaction_status != IDLE:
+                checkout.begin_mode = WITH_CHECKOUT
+        if listeners.on_transaction or checkout.begin_mode is WITH_CHECKOUT or listeners.by_event["engine_connect"]:
+            checkout.begin_mode = max(checkout.begin_mode, WITH_EVENTS)
             events.needs_checkout = True  # A listener may attach options or other listeners to the `Connection`.
 
-    def exchange(self, other: AsyncTransaction) -> None:
-        """Swap connections with another transaction.
-
-        Neither transaction may have a session or have written anything.
-        """
-        for name in _OF_CONNECTION:
-            value = getattr(self, name)
-            setattr(self, name, getattr(other, name))
-            setattr(other, name, value)
-
     async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
+        checkout = self.checkout
         if statement.writes:
-            if self.options.read_only:
-                self.options.check_writable()
+            if checkout.options.read_only:
+                checkout.options.check_writable()
             self._changes_versions |= statement.changes_versions
-            if not self.needs_begin and self.is_reusable():
-                return await self._autocommit(self.connection.run, statement, parameters, self._autocommit_prefix)
+            if checkout.begin_mode is AUTOCOMMIT and self.is_reusable():
+                return await self._autocommit(checkout.connection.run, statement, parameters, self._autocommit_prefix)
         if self.session is not None:
             await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
         try:
-            if self.needs_begin:
+            if checkout.begin_mode is not AUTOCOMMIT:
                 rows = await self.perform(self._send, statement, parameters)
             else:
-                rows = await self.perform(self.connection.run, statement, parameters, self._autocommit_prefix)
+                rows = await self.perform(checkout.connection.run, statement, parameters, self._autocommit_prefix)
         except MeshStorageError as error:
-            if self.fall_back is None or not await self.fall_back(error):
+            if checkout.fall_back is None or not await checkout.fall_back(error):
                 raise
             return await self.fetch_all(statement, parameters)
         self.has_results = True
         if self.session is not None and statement.writes:
             # Save the row count, because a session listener may call a repository and overwrite it.
-            affected = self.connection.affected
+            affected = checkout.connection.affected
             await call_sqlalchemy(self.session.read_again, statement, parameters or {}, rows)
-            self.connection.affected = affected
+            checkout.connection.affected = affected
         return rows
 
     async def _autocommit(self, write: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
-        connection = self.connection
+        connection = self.checkout.connection
         before = self.autocommitted
         is_overdue = connection.deadline is not None and connection.is_overdue  # If so, `perform` sends nothing.
         connection.is_withheld = False
@@ -218,7 +233,7 @@ class AsyncTransaction:
             raise
         finally:
             if self._changes_versions:  # The call may fail later, and would then not reach `commit`.
-                self.pool.last_commit = object()
+                self.checkout.pool.last_commit = object()
         self.autocommitted = "unknown" if (rows or connection.affected) and not connection.is_withheld else before
         self.has_results = True
         return rows
@@ -233,7 +248,7 @@ class AsyncTransaction:
     async def fetch_together(self, steps: list[Step]) -> list[list[Row]]:
         """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
         # Only the connections to Citus workers get here, and they have the planner settings from the start.
-        bound = None if self._emits_events else self.connection.bind_prepared(steps)
+        bound = None if self.checkout.begin_mode >= WITH_EVENTS else self.connection.bind_prepared(steps)
         if bound is None:
             self.require_transaction()
             return [await self.fetch_all(*step) for step in steps]
@@ -248,7 +263,7 @@ class AsyncTransaction:
 
     async def execute(self, statement: Statement, parameters: Parameters | None = None) -> int:
         """Execute a statement and return the number of rows selected or affected."""
-        return len(await self.fetch_all(statement, parameters)) or self.connection.affected
+        return len(await self.fetch_all(statement, parameters)) or self.checkout.connection.affected
 
     async def stream(
         self, statement: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
@@ -263,7 +278,7 @@ class AsyncTransaction:
         deadline = connection.deadline
         connection.deadline = min(filter(None, (deadline, until)), default=None)
         try:
-            if self._repeats_checkout and connection.pgconn.transaction_status != IDLE:
+            if self.checkout.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status != IDLE:
                 # The listener's transaction may have a snapshot, which would be older than the state that is queried.
                 await self.rollback()
             return (await self.perform(connection.run_outside, query))[0]
@@ -276,17 +291,18 @@ class AsyncTransaction:
         return server_state(await self.fetch_outside(SERVER_STATE, until), queried_at)
 
     async def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
-        return await self.connection.run(statement, parameters, await self.begin_commands() + self._lock_limit)
+        return await self.checkout.connection.run(statement, parameters, await self.begin_commands() + self._lock_limit)
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
-        if self.closed or self.process.is_inherited or not self._busy.acquire(False):
+        checkout = self.checkout
+        if self.state is not OPEN or self.process.is_inherited or not self._busy.acquire(False):
             raise self._unusable_error()
         try:
-            if self.failure is not None:
-                raise failed_before(self.failure) from self.failure
+            if checkout.failure is not None:
+                raise failed_before(checkout.failure) from checkout.failure
             try:
-                if self.connection.deadline is not None and self.connection.is_overdue:
+                if checkout.connection.deadline is not None and checkout.connection.is_overdue:
                     raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - handled below
                 return await action(*args)
             except BaseException as error:
@@ -296,7 +312,7 @@ class AsyncTransaction:
                 raise failure from error
         finally:
             self._busy.release()
-            if self._is_abandoned:
+            if self.state is DISCARDED:
                 await self.discard()
 
     async def begin(self) -> None:
@@ -307,13 +323,13 @@ class AsyncTransaction:
 
     async def begin_commands(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
-        connection = self.connection
-        pooler = self.pool.pooler
-        if self._emits_events:
+        connection = self.checkout.connection
+        pooler = self.checkout.pool.pooler
+        if self.checkout.begin_mode >= WITH_EVENTS:
             await self._begin_with_events()
         if connection.pgconn.transaction_status != IDLE:
             return ()
-        statements = BEGIN[self.options.isolation, self.options.read_only]
+        statements = BEGIN[self.checkout.options.isolation, self.checkout.options.read_only]
         if pooler is not None or connection.deadline is not None:
             statements += await local_settings(connection, pooler)
         if pooler is None:
@@ -324,7 +340,7 @@ class AsyncTransaction:
     async def _begin_with_events(self) -> None:
         connection = self.connection
         pooler = self.pool.pooler
-        if self._repeats_checkout and connection.pgconn.transaction_status == IDLE:
+        if self.checkout.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status == IDLE:
             await call_sqlalchemy(connection.events.check_out_again, await self._begin_sql())
         if connection.pgconn.transaction_status == IDLE:
             await connection.restore_planner()
@@ -339,15 +355,15 @@ class AsyncTransaction:
 
     def fail(self, error: MeshStorageError) -> MeshStorageError:
         """Mark the transaction as failed, because a call was only partly carried out, and return the error to raise."""
-        self.failure = error
+        self.checkout.failure = error
         return error
 
     async def note_failure(self, error: BaseException, statement: object = None) -> BaseException:
         """Record why the transaction failed, and return the error to raise. A timeout names the statement's tables."""
         if not isinstance(error, Exception):  # The call was interrupted by KeyboardInterrupt or task cancellation.
-            self.failure = UnavailableError("a statement was interrupted")
+            self.checkout.failure = UnavailableError("a statement was interrupted")
             return error
-        if self.closed:  # The connection was released, and another transaction may be using it by now.
+        if self.state is not OPEN:  # The connection was released, and another transaction may be using it by now.
             return self._unusable_error()
         connection = self.connection
         failure, is_lost = classify_error(
@@ -369,11 +385,11 @@ class AsyncTransaction:
             # Clear the cached flag and allow a retry, which checks again whether the tables are distributed.
             connection.is_distributed = None
             failure.retryable = True
-        self.failure = failure
+        self.checkout.failure = failure
         # Log a lost connection only once, although this method may be called several times for the same error.
-        if is_lost and not self.is_lost:
+        if is_lost and not self.checkout.is_lost:
             logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
-            self.is_lost = True
+            self.checkout.is_lost = True
             await connection.discard()
         return failure
 
@@ -387,7 +403,7 @@ class AsyncTransaction:
             raise await self.note_failure(error) from error
 
     def _unusable_error(self) -> MeshStorageError:
-        if self.closed:
+        if self.state is not OPEN:
             return ClosedError("this unit of work has ended; open another one")
         if self.process.is_inherited:
             return ClosedError("this unit of work belongs to the parent process; open another one")
@@ -399,7 +415,7 @@ class AsyncTransaction:
         If another task or thread is running a statement, cancel the statement and let that task or thread close the
         connection. Closing the socket during a statement would let a new connection reuse its file descriptor.
         """
-        self.closed = self._is_abandoned = True
+        self.state = DISCARDED
         if self._busy.acquire(False):  # The lock is deliberately never released.
             await self.connection.discard()
         else:
@@ -409,7 +425,7 @@ class AsyncTransaction:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.pool.release(self)
+        await self.checkout.pool.release(self)
 
     # Methods for repositories, sessions and savepoints
 
@@ -429,7 +445,7 @@ class AsyncTransaction:
 
     def require_transaction(self) -> None:
         """Run all further statements in one transaction, even if the unit of work is in autocommit mode."""
-        self.needs_begin = True
+        self.checkout.begin_mode = max(self.checkout.begin_mode, PIPELINED)
 
     def limit_lock_waits(self, milliseconds: int) -> None:
         """Set the lock timeout of all further statements."""
@@ -444,8 +460,8 @@ class AsyncTransaction:
 
         The caller guarantees that no further statement follows in this transaction.
         """
-        if self.is_reusable():
-            self.needs_begin = self.pool.pooler is not None or self._emits_events
+        if self.checkout.begin_mode is PIPELINED and self.pool.pooler is None and self.is_reusable():
+            self.checkout.begin_mode = AUTOCOMMIT
 
     def require_no_snapshot(self) -> None:
         """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
@@ -484,7 +500,7 @@ class AsyncTransaction:
 
     def check_open(self) -> None:
         """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
-        if self.closed or self.process.is_inherited:
+        if self.state is not OPEN or self.process.is_inherited:
             raise self._unusable_error()
 
     def check_may_end(self) -> None:
@@ -500,7 +516,8 @@ class AsyncTransaction:
         """Raise if the transaction cannot be committed now, and flush the session's pending changes."""
         self.check_open()
         self.check_may_end()
-        if self.session is not None and self.failure is None and self.connection.pgconn.transaction_status != ABORTED:
+        has_failed = self.checkout.failure is not None or self.connection.pgconn.transaction_status == ABORTED
+        if self.session is not None and not has_failed:
             await self.in_session(self.session.prepare_commit)
 
     async def commit(self) -> None:
@@ -510,12 +527,12 @@ class AsyncTransaction:
             MeshStorageError: A statement failed, so the transaction was rolled back. That failure is the cause.
             StorageTimeoutError: The commit is on this server only, unconfirmed by the standby. See `.committed`.
         """
-        if self.session is not None or self.savepoints or self.closed or self.process.is_inherited:
+        if self.session is not None or self.savepoints or self.state is not OPEN or self.process.is_inherited:
             await self.prepare_commit()
-        connection = self.connection
-        options = self.options
+        connection = self.checkout.connection
+        options = self.checkout.options
         status = connection.pgconn.transaction_status
-        if self.failure or status == ABORTED:
+        if self.checkout.failure or status == ABORTED:
             await self._reject_commit()
         try:
             # In autocommit mode the work is already committed, so an expired deadline is not an error.
@@ -527,7 +544,7 @@ class AsyncTransaction:
             raise
         finally:
             if self._changes_versions:  # Notify caches even after an error, because the commit may have succeeded.
-                self.pool.last_commit = object()
+                self.checkout.pool.last_commit = object()
         self._changes_versions = self.session is not None
         if self._undo_log is not None:
             self._end_writes(UndoLog.settle)
@@ -542,7 +559,7 @@ class AsyncTransaction:
 
     async def rollback(self) -> None:
         """Roll back all changes since the last commit or rollback."""
-        if self.closed or self.process.is_inherited:
+        if self.state is not OPEN or self.process.is_inherited:
             return
         if not self._busy.acquire(False):
             raise self._unusable_error()
@@ -550,14 +567,14 @@ class AsyncTransaction:
             await self._rollback()
         finally:
             self._busy.release()
-        if self._repeats_checkout and self.connection.is_shared and not self.connection.closed:
+        if self.checkout.begin_mode is WITH_CHECKOUT and self.connection.is_shared and not self.connection.closed:
             # The caller may still hold the `Connection`, which would begin with the previous caller's settings.
             await self.perform(self.begin)
 
     async def _commit(self) -> None:
-        connection = self.connection
-        fence = self.options.fence
-        sql = COMMIT[self.options.durability]
+        connection = self.checkout.connection
+        fence = self.checkout.options.fence
+        sql = COMMIT[self.checkout.options.durability]
         if connection.is_shared:
             sql = NOTICES + b"; " + sql
         # If the unit of work requires a lease, check that the lease is still held. The check runs even if the
@@ -567,7 +584,8 @@ class AsyncTransaction:
         elif connection.pgconn.transaction_status == IDLE:
             return
         wrapper = connection.events.sqlalchemy
-        if (self._emits_events or (connection.is_shared and events_of(wrapper).commit)) and wrapper.in_transaction():
+        emits_events = self.checkout.begin_mode >= WITH_EVENTS or (connection.is_shared and events_of(wrapper).commit)
+        if emits_events and wrapper.in_transaction():
             # Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit.
             connection.commit_sql = sql
             try:
@@ -580,7 +598,9 @@ class AsyncTransaction:
             await call_sqlalchemy(wrapper.commit)  # This only updates SQLAlchemy's transaction state.
 
     async def _reject_commit(self) -> NoReturn:
-        failure = self.failure or self.connection.aborted_by or MeshStorageError("a statement of the session failed")
+        failure = (
+            self.checkout.failure or self.connection.aborted_by or MeshStorageError("a statement of the session failed")
+        )
         await self.rollback()
         if failure.committed != "no":  # An earlier COMMIT failed, and the caller caught its error.
             raise failure
@@ -591,19 +611,20 @@ class AsyncTransaction:
 
         If `error` does not describe that outcome, raise a more specific error.
         """
-        if self.failure is None:  # The COMMIT was never sent.
+        if self.checkout.failure is None:  # The COMMIT was never sent.
             return
         connection = self.connection
-        self.failure = of_commit(error, unreplicated=connection.unreplicated, is_lost=connection.closed)
-        if self.failure.committed == "no":
+        self.checkout.failure = of_commit(error, unreplicated=connection.unreplicated, is_lost=connection.closed)
+        if self.checkout.failure.committed == "no":
             self._end_writes(UndoLog.undo)
-        if self.failure is not error and isinstance(error, MeshStorageError):
-            raise self.failure from error
+        if self.checkout.failure is not error and isinstance(error, MeshStorageError):
+            raise self.checkout.failure from error
 
     async def _rollback(self) -> None:
         connection = self.connection
-        self._end_writes(UndoLog.settle if self.failure and self.failure.committed == "locally" else UndoLog.undo)
-        self.failure = None
+        failure = self.checkout.failure
+        self._end_writes(UndoLog.settle if failure and failure.committed == "locally" else UndoLog.undo)
+        self.checkout.failure = None
         with connection.grace():
             try:
                 if self.session is not None:
@@ -635,7 +656,7 @@ class AsyncTransaction:
                 extra={"event": "position", "error": type(error).__name__, "sqlstate": error.sqlstate},
             )
             if self.connection.pgconn.transaction_status == IDLE:
-                self.failure = None
+                self.checkout.failure = None
         else:
             # With strict durability, the commit normally waits for the WAL flush. That is not certain if a session was
             # used, because the session may have changed `synchronous_commit` with SET LOCAL.
@@ -646,12 +667,12 @@ class AsyncTransaction:
 
     def is_idle(self) -> bool:
         """Return whether the connection is open, outside a transaction, and used by no other thread or task."""
-        connection = self.connection
+        connection = self.checkout.connection
         return connection.pgconn.transaction_status == IDLE and not connection.cancelled and not self._busy.locked()
 
     def is_reusable(self) -> bool:
         """Return whether another unit of work can use the connection without any cleanup."""
-        return self.session is None and not self.connection.is_shared and self.is_idle()
+        return self.session is None and not self.checkout.connection.is_shared and self.is_idle()
 
     async def after_interrupt(self) -> None:
         """Limit cleanup to the grace period. If a statement was cancelled, disconnect so that the server rolls back."""
@@ -674,7 +695,8 @@ class AsyncTransaction:
                 if is_exclusive:
                     await self._rollback()
             finally:
-                self.closed = True
+                if self.state is OPEN:
+                    self.state = RELEASED
                 if session is not None:
                     await call_sqlalchemy(session.close)
             if is_exclusive and self.is_idle():

@@ -20,6 +20,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage.postgres.transaction.states import OPEN
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
@@ -171,7 +172,7 @@ def _is_waiting(transaction: _Transaction | None) -> bool:
     return (
         transaction is not None
         and transaction.connection.pgconn.transaction_status == ACTIVE
-        and not transaction.closed
+        and transaction.state is OPEN
     )
 
 

@@ -324,7 +324,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         except UnavailableError:
             if not claimed or transaction.needs_begin or not transaction.is_reusable():
                 raise
-            transaction.failure = None  # The earlier leases are committed, so the caller must receive them.
+            transaction.checkout.failure = None  # The earlier leases are committed, so the caller must receive them.
         return sorted(claimed, key=attrgetter("due_at"))
 
     async def _claim_one_by_one(
