@@ -125,7 +125,7 @@ docs-serve: install ## Serve the documentation site, with search, at http://127.
 generate: install ## Regenerate the exports, mesh_storage/sync, the triggers of a new aggregate, and parts of docs/
 	$(BIN)/python tools/exports.py
 	$(BIN)/python tools/derive.py
-	$(BIN)/python tools/freeze_triggers.py
+	$(BIN)/python -m tools.freeze_triggers
 	$(BIN)/python tools/reference.py
 
 sync: generate ## Alias for generate

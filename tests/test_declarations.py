@@ -20,6 +20,7 @@ from mesh_storage.schema.triggers import library_tables
 from mesh_storage.topology.columns import ATTRIBUTES
 from tests.support.processes import ROOT
 from tests.support.schema_helpers import check, downgrade, execute, rows
+from tools import trigger_functions
 
 pytestmark = pytest.mark.one_server
 each_aggregate = pytest.mark.parametrize("aggregate", AGGREGATES, ids=lambda aggregate: aggregate.name)
@@ -160,3 +161,10 @@ def test_every_example_of_the_reference_is_run():
     tree = ast.parse(source)
     used = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
     assert {*re.findall(r"^def (\w+)", source, re.MULTILINE)} <= used, "call it from main in examples/calls.py"
+
+
+def test_frozen_trigger_functions_match_their_source():
+    frozen = {" ".join(sql.split()) for sql in frozen_sql.read_trigger_functions().values()}
+    assert {" ".join(sql.split()) for sql in trigger_functions.functions()} == frozen, (
+        "run make generate, or freeze your change of tools/trigger_functions.py in a new revision"
+    )

@@ -32,23 +32,6 @@ _EXPECTED = ", ".join(
     for name, table in triggers.items()
 )
 _LOCK = "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE"
-_STEPS = (
-    # Advance the sequences first, because a sequence that has fallen behind can return values that are already in use.
-    (
-        f"CREATE SEQUENCE IF NOT EXISTS {library_triggers.SEQUENCE} AS bigint",
-        library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
-    ),
-    (library_triggers.advance_sequence_sql(library_triggers.DELIVERIES_SEQUENCE),),
-    tuple(library_triggers.functions()),
-    *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
-    (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
-    (library_triggers.trigger_of_shared_names(),),
-    (app_triggers.REPAIR,),
-    # Invalidate the watch cursors last, after all writes that bypassed the change log have committed. The earlier steps
-    # waited for those writes when they locked each table.
-    (f"INSERT INTO {table_names.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING", *library_triggers.INVALIDATE_CURSORS),
-)
-"""The repair steps, one transaction each. No step locks more than one table that services write to."""
 BROKEN = f"""
     ARRAY(
         SELECT concat('trigger ', name, ' on ', relation)
@@ -108,8 +91,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
         try:
             execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")
             broken = tuple(value(connection, f"SELECT {BROKEN}"))
-            frozen = (frozen_sql.WORKER_FUNCTIONS, frozen_sql.DELIVERY_HINT, frozen_sql.SHARD_GUARD)
-            for step in (*_STEPS, *(tuple(frozen_sql.read_current(revision)) for revision in frozen)):
+            for step in _plan_steps():
                 runner.retry_while_locked(functools.partial(carry_out, step))
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(
@@ -117,3 +99,30 @@ def repair_server(server: Server) -> tuple[str, ...]:
             ) from error
     logger.info("repaired", extra={"event": "repair", "broken": list(broken)})
     return broken
+
+
+def _plan_steps() -> tuple[tuple[str, ...], ...]:
+    """Return the repair steps, one transaction each. No step locks more than one table that services write to."""
+    functions = frozen_sql.read_trigger_functions()
+    shared_names = functions.pop(library_triggers.NAME_FUNCTION)  # It also creates its trigger, which locks a table.
+    frozen = (frozen_sql.WORKER_FUNCTIONS, frozen_sql.DELIVERY_HINT, frozen_sql.SHARD_GUARD)
+    return (
+        # Advance the sequences first, because one that has fallen behind can return values that are already in use.
+        (
+            f"CREATE SEQUENCE IF NOT EXISTS {library_triggers.SEQUENCE} AS bigint",
+            library_triggers.advance_sequence_sql(library_triggers.SEQUENCE),
+        ),
+        (library_triggers.advance_sequence_sql(library_triggers.DELIVERIES_SEQUENCE),),
+        tuple(functions.values()),
+        *((_LOCK.format(table), *library_triggers.triggers(table)) for table in library_triggers.TRIGGERED),
+        (_LOCK.format(library_triggers.NODE_STATES), *library_triggers.triggers_of_lost_nodes()),
+        (shared_names,),
+        (app_triggers.REPAIR,),
+        # Invalidate the watch cursors last, after all writes that bypassed the change log have committed. The earlier
+        # steps waited for those writes when they locked each table.
+        (
+            f"INSERT INTO {table_names.EPOCH} DEFAULT VALUES ON CONFLICT DO NOTHING",
+            *library_triggers.INVALIDATE_CURSORS,
+        ),
+        *(tuple(frozen_sql.read_current(revision)) for revision in frozen),
+    )

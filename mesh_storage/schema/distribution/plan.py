@@ -10,11 +10,11 @@ from mesh_storage.schema.migrations import frozen_sql
 from mesh_storage.schema.sql_helpers import Driver, literals, quoted, rows, value
 from mesh_storage.schema.triggers.library_tables import (
     DELIVERIES,
+    NAME_FUNCTION,
     NAME_TRIGGER,
     NODE_STATES,
     OF_NODE_STATES,
     SEQ_TRIGGER,
-    trigger_of_shared_names,
 )
 
 MESSAGES = "mesh_messages"
@@ -112,7 +112,7 @@ def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     """Yield the remaining steps in order. Each step is a tuple of statements that run in one transaction."""
     yield from _keys(catalog)
     if not rows(catalog.connection, _HAS_NAME_TRIGGER, catalog.name("nodes")):
-        yield _script(catalog, f"create the trigger {NAME_TRIGGER}", trigger_of_shared_names())
+        yield _script(catalog, f"create the trigger {NAME_TRIGGER}", frozen_sql.read_trigger_functions()[NAME_FUNCTION])
     if not catalog.is_sequential:
         yield (catalog.make_sequential,)
     for table in (*LOCAL, OUTCOMES):  # Until the results have moved, they must commit atomically with the deliveries.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from mesh_storage.schema.deploy import script_location
+import re
+
+from mesh_storage.schema.deploy import head, script_location
 
 WORKER_FUNCTIONS = "0032"
 """The revision that has the current definitions of the functions that run batches on Citus workers."""
@@ -10,6 +12,7 @@ SHARD_GUARD = "0036"
 """The revision that has the current definition of the guard for direct writes to shards."""
 DELIVERY_HINT = "0035"
 """The revision that has the current definition of the function that wakes the long polls of all tenants."""
+_FUNCTION = re.compile(r"CREATE OR REPLACE FUNCTION (\w+)")
 _FIRST_WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 _TRIGGER_PARTS = {
     "0010": ("log", *_FIRST_WATCHED),
@@ -36,3 +39,8 @@ def read_triggers(revision: str) -> list[str]:
     """Return the statements that create the change log and the triggers, as the migrations up to a revision do."""
     applied = sorted(path.stem for path in (script_location() / "sql").glob("*.sql") if path.stem <= revision)
     return [sql for name in applied for part in _TRIGGER_PARTS.get(name, ("triggers",)) for sql in read(name, part)]
+
+
+def read_trigger_functions() -> dict[str, str]:
+    """Return the newest statement that defines each trigger function, by the function's name."""
+    return {found[1]: sql for sql in read_triggers(head()) if (found := _FUNCTION.search(sql))}

@@ -1,0 +1,300 @@
+"""The source of the trigger functions, whose output revisions freeze in alembic/sql.
+
+To change a function, edit it here, and put its statement in the part `triggers` of a new revision's file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from mesh_storage.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
+from mesh_storage.models.table_names import EPOCH, LOG
+from mesh_storage.schema.triggers.library_tables import (
+    BEGUN,
+    DELIVERIES,
+    DELIVERIES_SEQUENCE,
+    DISTRIBUTED,
+    NAME_TRIGGER,
+    NODE_STATES,
+    NOW_US,
+    SEQUENCE,
+    define_trigger,
+)
+
+_WRITER_DELETES = "mesh_storage.writer_deletes_state"
+# Any role can change the setting, so it counts only where the trigger overwrites it. Citus appends a shard ID to the
+# trigger's name.
+_DELETED_BY_WRITER = (
+    f"current_setting('{_WRITER_DELETES}', true) = 'true' "
+    f"AND EXISTS (SELECT FROM pg_trigger WHERE tgrelid = TG_RELID AND starts_with(tgname, '{NAME_TRIGGER}'))"
+)
+_EQUALS = "OPERATOR(pg_catalog.=)"
+_MAX_SUPPLIED_VERSION = 2**52
+"""The upper limit for a row version that a writer supplies, which could otherwise be arbitrarily large. Read as a Unix
+time in microseconds, the limit is in the year 2112."""
+_LOCK = int.from_bytes(b"mesh_seq")
+
+
+def functions() -> Iterator[str]:
+    """Yield the statements that create or replace all trigger functions."""
+    draw = (
+        f"{_draw_number(f'OLD.version, least(NEW.version, {_MAX_SUPPLIED_VERSION})')} NEW.version := drawn; RETURN NEW;"
+    )
+    yield _function("mesh_version", draw)
+    # Changing only the expiry time does not assign a new version, so a lease keeps its version when it is renewed.
+    yield _function(
+        "mesh_entry_version",
+        f"""
+            IF TG_OP {_EQUALS} 'UPDATE'
+                AND NOT coalesce(NEW.expires_at, '-infinity') {_EQUALS} coalesce(OLD.expires_at, '-infinity')
+                AND coalesce(NEW.updated_at, '-infinity') {_EQUALS} coalesce(OLD.updated_at, '-infinity')
+                AND NEW.key {_EQUALS} OLD.key AND NEW.value {_EQUALS} OLD.value
+            THEN
+                NEW.version := OLD.version; RETURN NEW;
+            END IF;
+            {draw}
+        """,
+    )
+    forget = f"UPDATE {{schema}}.{EPOCH} SET epoch = pg_catalog.gen_random_uuid()"
+    yield _function("mesh_changes_lost", f"{forget}; RETURN NULL;")
+    for table in WATCHED:
+        yield define_log_function(table)
+    yield from _functions_of_copies()
+    yield _function(
+        "mesh_node_lost",
+        f"""
+            IF TG_OP = 'UPDATE' THEN
+                IF NEW.lost_at < NEW.updated_at THEN NEW.lost_at := NULL; END IF;
+                IF NEW.lost_at IS NOT DISTINCT FROM OLD.lost_at THEN RETURN NEW; END IF;
+            END IF;
+            {_draw_number("0")}
+            INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES (drawn, 'node_states', OLD.node_id);
+            RETURN coalesce(NEW, OLD);
+        """,
+    )
+    yield _log_change()
+    yield trigger_of_shared_names()
+
+
+def _functions_of_copies() -> Iterator[str]:
+    """Yield the statements that create the trigger functions for rows copied from another database.
+
+    Such rows may be copied without the current value of their sequence.
+    """
+    yield _function("mesh_changes_keep", "RETURN NULL;")
+    yield _function(
+        "mesh_changes_begin",
+        f"""
+            IF EXISTS (SELECT FROM {{schema}}.{EPOCH}) THEN RETURN NULL; END IF;
+            NEW.epoch := gen_random_uuid(); NEW.compacted := 0; RETURN NEW;
+        """,
+    )
+    before = f"""(
+        SELECT seq FROM {{schema}}.{DELIVERIES} WHERE receiver {_EQUALS} NEW.receiver AND key {_EQUALS} NEW.key
+        ORDER BY seq DESC LIMIT 1
+    )"""
+    # A row that was copied from another database keeps its `seq`. For a new row, `seq` equals `currval`, the value that
+    # the current session has just allocated. The trigger treats a row with any other `seq` as a copy.
+    # JIT is off, because a disabled sort inflates the plan's cost, and compiling it delayed a first send by 0.8 s.
+    yield _function(
+        "mesh_delivery_seq",
+        f"""
+            IF NEW.seq > greatest({BEGUN}, {before}) THEN RETURN NEW; END IF;
+            BEGIN
+                IF currval({{sequence}}) <> NEW.seq THEN RETURN NEW; END IF;
+            EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NEW;
+            END;
+            {_draw_number(before)}
+            NEW.seq := drawn; RETURN NEW;
+        """,
+        DELIVERIES_SEQUENCE,
+        # A session plans the trigger's query only once, possibly while the queue is still empty. The same plan must
+        # stay fast if the session then sends 100,000 messages. Disabling sorts forces the planner to use the index that
+        # returns deliveries in the required order.
+        "SET enable_sort = off SET jit = off ",
+    )
+
+
+def _draw_number(above: str) -> str:
+    """Return PL/pgSQL that allocates a sequence value larger than every expression in `above`.
+
+    If `nextval` returns a value that is too small, the sequence was reset or the rows were copied without it. The
+    sequence is then advanced to at least the current time, as in `advance_sequence_sql`. Only one session at a time
+    advances the sequence, so that no session moves it backward; the other sessions retry.
+    """
+    draw = "drawn := pg_catalog.nextval({sequence});"
+    above = f"greatest({BEGUN}, {above})"
+    return f"""
+        {draw}
+        WHILE drawn <= {above} LOOP
+            IF pg_try_advisory_xact_lock({_LOCK}) THEN
+                PERFORM setval({{sequence}}, greatest(pg_sequence_last_value({{sequence}}), {NOW_US}, {above}));
+            ELSE
+                PERFORM pg_sleep(0.001);
+            END IF;
+            {draw}
+        END LOOP;
+    """
+
+
+def _log_change() -> str:
+    """Return the statement that creates `mesh_log_change`, which the triggers on application tables call."""
+    return _function(
+        "mesh_log_change",
+        f"""
+            {_draw_number("0")}
+            INSERT INTO {{schema}}.{LOG} (number, aggregate, key)
+            VALUES (drawn, $1::text || $2, $3);
+            RETURN drawn;
+        """,
+        takes="oid, text, text",
+    )
+
+
+def define_log_function(table: str) -> str:
+    """Return the statement that creates or replaces the function that logs the changes of one table.
+
+    An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
+    table. The function for `nodes` also runs `_delete_ambiguous_state`.
+    """
+    aggregate, key = WATCHED[table]
+    draw = _draw_number("OLD.version")
+    insert = f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
+    touched = ""
+    if table in EXPIRING:
+        touched = f"""
+            IF TG_OP {_EQUALS} 'UPDATE' AND OLD.version {_EQUALS} NEW.version
+                AND NOT coalesce(NEW.expires_at, '-infinity') {_EQUALS} coalesce(OLD.expires_at, '-infinity')
+            THEN
+                {draw} {insert} (drawn, '{EXPIRY[table]}', NEW.{key});
+            END IF;
+        """
+    return _function(
+        f"{table}_log",
+        f"""
+            IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.{key} {_EQUALS} NEW.{key} THEN
+                {draw} {insert} (drawn, '{aggregate}', OLD.{key});
+            END IF;
+            IF TG_OP {_EQUALS} 'INSERT' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.version {_EQUALS} NEW.version THEN
+                {insert} (NEW.version, '{aggregate}', NEW.{key});
+            END IF;
+            {touched}{_delete_ambiguous_state(unless=_DELETED_BY_WRITER) if table == "nodes" else ""}
+            RETURN NULL;
+        """,
+    )
+
+
+def _delete_ambiguous_state(*, unless: str = "") -> str:
+    """Return PL/pgSQL that keeps a state from passing to another node, when a node gives up a name that both have.
+
+    The state is kept only if it was stored after the other node's last change and before this node existed. A
+    subscriber receives the publisher's deletion instead. On a single server, this code is part of an existing function,
+    because the backups of the previous release support only the triggers that it knows.
+    """
+    early_return = unless and f"\n                        IF {unless} THEN RETURN NULL; END IF;"
+    return f"""
+            IF TG_OP {_EQUALS} 'DELETE' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.node_name {_EQUALS} NEW.node_name THEN
+                DECLARE namesakes bigint; since timestamptz;
+                BEGIN
+                    SELECT count(*), max(greatest(created, updated)) INTO namesakes, since FROM {{schema}}.nodes
+                    WHERE node_name {_EQUALS} OLD.node_name;
+                    IF namesakes > 0 AND current_setting('session_replication_role') <> 'replica'
+                        AND NOT EXISTS (SELECT FROM {{schema}}.nodes WHERE node_id {_EQUALS} OLD.node_name::text)
+                    THEN{early_return}
+                        DELETE FROM {{schema}}.{NODE_STATES} WHERE node_id {_EQUALS} OLD.node_name
+                        AND (updated_at >= since AND updated_at < OLD.created) IS NOT TRUE;
+                    END IF;
+                END;
+            END IF;
+"""
+
+
+def trigger_of_shared_names() -> str:
+    """Return the statement that makes a distributed database delete an ambiguous state as the writing role.
+
+    Citus rejects a transaction in which two roles write to the same shard, so `nodes_log`, which runs as its owner,
+    must not delete the state for a service. This trigger fires first, because triggers fire in name order. It leaves
+    the deletion to `nodes_log` only if the writing role lacks a privilege, or is subject to row-level security.
+    """
+    body = f"""
+        DECLARE
+            nodes regclass := quote_ident(TG_TABLE_SCHEMA) || '.nodes';
+            states regclass := quote_ident(TG_TABLE_SCHEMA) || '.{NODE_STATES}';
+            is_allowed boolean := has_table_privilege(nodes, 'SELECT') AND NOT row_security_active(nodes)
+                AND has_table_privilege(states, 'SELECT') AND has_table_privilege(states, 'DELETE')
+                AND NOT row_security_active(states);
+        BEGIN
+            PERFORM set_config('{_WRITER_DELETES}', is_allowed::text, true);
+            IF NOT is_allowed THEN RETURN NULL; END IF;{_delete_ambiguous_state().format(schema="%1$I")}
+            RETURN NULL;
+        END
+    """
+    return f"""
+        DO $do$ BEGIN
+            IF NOT {DISTRIBUTED} THEN RETURN; END IF;
+            EXECUTE 'CREATE OR REPLACE FUNCTION mesh_ambiguous_state() RETURNS trigger LANGUAGE plpgsql '
+                'SET search_path = pg_catalog, pg_temp AS '::text
+                || pg_catalog.quote_literal(pg_catalog.format($body${body}$body$, pg_catalog.current_schema()));
+            EXECUTE '{define_trigger(NAME_TRIGGER, "AFTER DELETE OR UPDATE ON nodes", "ROW", "mesh_ambiguous_state")}';
+        END $do$
+    """
+
+
+def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = "", *, takes: str | None = None) -> str:
+    """Return the statement that creates or replaces a trigger function, or a function with the parameter types `takes`.
+
+    The function is SECURITY DEFINER, so roles that write to a table need no privileges on the change log. Callers must
+    therefore be unable to influence what it does (see "Writing SECURITY DEFINER Functions Safely" in the PostgreSQL
+    manual):
+
+    - Names and operators are schema-qualified or resolved with a fixed `search_path`, never with the caller's.
+    - Only the owner has EXECUTE. Other roles therefore cannot attach the function to their own tables, whose column
+      types could have custom casts. Existing triggers fire without that privilege.
+    - If EXECUTE is granted again, for example by `GRANT EXECUTE ON ALL FUNCTIONS`, the function still rejects tables in
+      other schemas.
+
+    For a function that is not a trigger function, EXECUTE is revoked only when the function is first created, so later
+    grants by its owner are kept.
+    """
+    guard = ""
+    function = f"{name}({takes or ''})"
+    returns = "bigint" if takes else "trigger"
+    settings += "SET search_path = pg_catalog, pg_temp "
+    close = _CLOSE.format(function=function, unless="" if takes is None else " AND NOT known")
+    if takes is None:
+        guard = f"""
+            IF NOT TG_TABLE_SCHEMA {_EQUALS} {{namespace}} THEN
+                RAISE insufficient_privilege USING MESSAGE = 'this function is for the tables of mesh_storage only';
+            END IF;
+        """
+    definition = f"DECLARE drawn bigint; BEGIN {guard} {body} END"
+    definition = definition.format(schema="%1$s", sequence="%2$L", namespace="%3$L")
+    return f"""
+        DO $do$
+        DECLARE
+            place text := pg_catalog.quote_ident(pg_catalog.current_schema()::text);
+            body text := pg_catalog.format(
+                $body${definition}$body$, place, place || '.{sequence}'::text, pg_catalog.current_schema()
+            );
+            known boolean := pg_catalog.to_regprocedure(place || '.{function}'::text) IS NOT NULL;
+            others text;
+        BEGIN
+            EXECUTE 'CREATE OR REPLACE FUNCTION {function} RETURNS {returns} LANGUAGE plpgsql SECURITY DEFINER '
+                '{settings}AS '::text || pg_catalog.quote_literal(body);
+            {close}
+        END $do$
+    """
+
+
+_CLOSE = """
+            FOR others IN
+                SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE pg_catalog.quote_ident(rolname::text) END
+                FROM pg_catalog.pg_proc
+                CROSS JOIN pg_catalog.aclexplode(coalesce(proacl, pg_catalog.acldefault('f', proowner)))
+                LEFT JOIN pg_catalog.pg_roles ON pg_roles.oid = grantee
+                WHERE pg_proc.oid = '{function}'::pg_catalog.regprocedure::oid AND grantee <> proowner{unless}
+            LOOP
+                EXECUTE 'REVOKE ALL ON FUNCTION {function} FROM '::text || others || ' CASCADE'::text;
+            END LOOP;
+"""
+"""Revokes EXECUTE from every grantee except the owner, including roles that received it through default privileges."""
