@@ -11,6 +11,8 @@ revision = "0037"
 down_revision = "0036"
 oldest_release = "0028"
 
+EXCEPTIONS = DOWNGRADE_EXCEPTIONS = {"renaming-object": "a rebuilt index takes the name of the one that it replaces"}
+
 DELIVERIES = "mesh_deliveries"
 RESULTS = '(message_id COLLATE "C"), (receiver COLLATE "C")'
 ADDED = {

@@ -288,7 +288,7 @@ class NodeListing(Listing[M]):
         The first step scans the next 10,000 nodes in sort order. If too few of those nodes match, the second step finds
         all matching nodes and sorts them. The ORDER BY of the second step is written so that it cannot use an index.
         """
-        if not self._may_walk_far:
+        if not self._may_walk_far or not conditions:
             return super()._part(rows, conditions, order)
         if self._named == "id":  # A direct `with_state` continues with `Node.id > last`, so the scan must start there.
             rows = rows.where(*filter(_is_after_id, conditions))

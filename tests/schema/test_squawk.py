@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import json
 import re
@@ -23,6 +24,7 @@ SQUAWK = Path(sys.executable).with_name("squawk")
 SCRIPTS = ScriptDirectory(str(schema.script_location()))
 
 
+@functools.cache
 def sql(revision: str, direction: str) -> str:
     """Return the SQL of a single revision, because squawk ignores changes to a table created in the same file."""
     before = SCRIPTS.get_revision(revision).down_revision or "base"
@@ -76,6 +78,8 @@ def test_revision_statements_are_transactional_or_idempotent(revision: str, dire
         elif "CONCURRENTLY" in line:
             assert not inside, line
             assert "IF NOT EXISTS" in line or "IF EXISTS" in line
+        elif re.match(r"ALTER INDEX \w+ RENAME", line):  # Its lock blocks neither reads nor writes.
+            assert inside, line
         elif line.startswith("ALTER") and not re.search(r"VALIDATE CONSTRAINT|SET \(fillfactor|RESET \(", line):
             # ALTER must come after the explicit LOCK TABLE, which avoids blocking other sessions for long.
             assert inside, line

@@ -291,7 +291,7 @@ class AsyncJoinedSession(HookedSession):
         New and deleted objects stay in the session. Modified objects also stay if the commit may have succeeded despite
         an error.
         """
-        in_doubt = self._joined.failure is not None and self._joined.failure.committed != "no"
+        in_doubt = self._joined.checkout.failure is not None and self._joined.checkout.failure.committed != "no"
         self._written.update(map(inspect, chain(self.dirty if in_doubt else (), self.deleted)))
         self._expunge_each([entity for entity in self.identity_map.values() if inspect(entity) not in self._written])
 

@@ -20,7 +20,7 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
-from mesh_storage.postgres.transaction.states import OPEN
+from mesh_storage.postgres.transaction.states import OPEN, TransactionState
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
@@ -40,8 +40,10 @@ _WATCH_INTERVAL_S = 0.5
 class _Transaction(Protocol):
     """The part of a transaction that probes and watchdogs use."""
 
-    connection: AsyncServerConnection
-    closed: bool
+    state: TransactionState
+
+    @property
+    def connection(self) -> AsyncServerConnection: ...
 
     async def fetch_all(self, statement: Statement, parameters: Parameters) -> list[Row]: ...
 
