@@ -6,6 +6,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 DEMO_VENV := $(VENV)-demo
 LOCK_VENV := $(VENV)-lock
+# Tests also wait for servers and timers, the slow ones most of all, so more workers than cores finish sooner.
+JOBS ?= 3
 # Ignore Python settings inherited from another checkout or virtual environment.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 # Modules are compiled on first use, which shortens the installation but requires caching the bytecode.
@@ -51,12 +53,12 @@ service: install ## Run the example service and its live dashboard on a separate
 	cd examples && ../$(BIN)/python -m service --play
 
 test: install ## Run the quick tests, or selected tests: make test T=tests/backup
-	@$(if $(T),,echo "This takes about 4 minutes on two cores. Failures are reported as they occur.")
-	$(BIN)/python -m pytest -n 2 --dist worksteal $(or $(T),-m 'not slow and not extended')
+	@$(if $(T),,echo "This takes about 3 minutes on two cores. Failures are reported as they occur.")
+	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(or $(T),-m 'not slow and not extended')
 
 test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
 	@echo "This takes about 30 minutes on two cores."
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended'
+	$(BIN)/python -m pytest -n $$(($(JOBS) + 1)) --dist worksteal -m 'slow or extended'
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
 	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow tests/embedded $(SERVER_TESTS)
@@ -78,7 +80,7 @@ SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors history kv le
 	-k 'not asyncio and not uvloop and not pgbouncer'
 
 test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 18, where installed; QUICK=1 skips slow tests
-	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n 2 --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
+	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n $(JOBS) --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
 
 test-citus: install ## Run the Citus tests on a temporary cluster or at CITUS_URL, in both modes or in MODE=coordinator|direct
 	$(BIN)/python -m tools.test_citus $(if $(MODE),--mode $(MODE)) $(T)

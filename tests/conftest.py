@@ -50,12 +50,14 @@ open_storage = both_apis.open_storage
 shared = sync_api.shared
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Adapt to the platform, restore the SIGINT handler, and enable coverage for the bundled server's supervisor.
 
     A shell makes background commands ignore SIGINT, and the processes that tests start would inherit that. The
     supervisor receives only a few environment variables, so the coverage variables must be added.
     """
+    if hasattr(config, "workerinput"):
+        gc.disable()  # Until the tests are collected: their imports create many objects and little garbage.
     libpq_env.NEEDED_KINDS += ("COVERAGE_",)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -102,8 +104,10 @@ def allow_open_files() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, hard))
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Skip the tests marked `one_server` if the test databases are distributed."""
+    """Choose an API for each quick test, and skip those marked `one_server` if the databases are distributed."""
+    both_apis.defer_second_api(items)
     if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1":
         for item in items:
             if item.get_closest_marker("one_server"):
@@ -114,6 +118,7 @@ def pytest_collection_finish() -> None:
     """Exclude imported objects from garbage collection, because scanning them stops all threads for a second."""
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 @pytest.fixture(autouse=True)

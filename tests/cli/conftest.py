@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import signal
 from collections.abc import Callable, Iterator
@@ -10,9 +11,12 @@ from typing import Any
 import pytest
 
 from mesh_storage.cli import Exit, main
+from mesh_storage.cli.arguments import parser
 
 SECRET = "hush-hush"  # noqa: S105 - must never be printed
 Call = Callable[..., tuple[int, Any, str]]
+cached_parser = functools.cache(parser)
+"""Building the parser takes longer than most commands."""
 
 
 @pytest.fixture
@@ -30,6 +34,7 @@ def call(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) ->
         return status, json.loads(out) if "--json" in arguments and status != Exit.USAGE else out, err
 
     monkeypatch.delenv("COLUMNS", raising=False)
+    monkeypatch.setattr("mesh_storage.cli.parser", cached_parser)
     before = signal.getsignal(signal.SIGTERM)
     yield run
     signal.signal(signal.SIGTERM, before)

@@ -1,4 +1,4 @@
-"""A database that tests reuse, which takes a tenth of the time of creating a new database for each test."""
+"""A database that tests reuse, which takes half the time of creating a new database for each test."""
 
 from __future__ import annotations
 
@@ -16,21 +16,19 @@ from mesh_storage.testing import Databases
 _TABLES = [table.name for table in reversed(Base.metadata.sorted_tables)]
 _ROWS = [name for name in _TABLES if name.startswith("mesh_") or name in ("mesh", "nodes", "routes")]
 _EMPTY = "; ".join(f"DELETE FROM {name}" for name in [*_ROWS, "mesh_consensus_log_stale", "mesh_changes"])
-# DDL leaves its transaction ID in one of these catalogs. ANALYZE and VACUUM, including autovacuum, are detected too,
-# because their statistics and row estimates would affect later query plans.
-_DEFINED = """
-    SELECT max(id), (SELECT epoch FROM mesh_changes_epoch), (SELECT count(*) FROM pg_db_role_setting),
-        (SELECT count(*) FROM pg_stats WHERE schemaname <> 'pg_catalog'),
-        (SELECT (sum(relpages), sum(reltuples))::text FROM pg_class WHERE relnamespace = 'public'::regnamespace)
-    FROM (
-        SELECT max(xmin::text::bigint) AS id FROM pg_class
-        UNION ALL SELECT max(xmin::text::bigint) FROM pg_attribute
-        UNION ALL SELECT max(xmin::text::bigint) FROM pg_constraint
-        UNION ALL SELECT max(xmin::text::bigint) FROM pg_proc
-        UNION ALL SELECT max(xmin::text::bigint) FROM pg_trigger
-    ) AS catalogs
+_CATALOGS = ["pg_class", "pg_attribute", "pg_constraint", "pg_proc", "pg_trigger", "pg_statistic"]
+_CATALOG_WRITES = " + ".join(
+    f"pg_stat_get_tuples_{kind}('{name}'::regclass)"
+    for name in _CATALOGS
+    for kind in ("inserted", "updated", "deleted")
+)
+# The counters reveal DDL much faster than a scan of the catalogs, and a session reports them before it ends. ANALYZE
+# and VACUUM, including autovacuum, are detected too, because their estimates would affect later query plans.
+_STATE = f"""
+    SELECT sum(pg_relation_size(oid)), {_CATALOG_WRITES}, sum(relpages), sum(reltuples), max(xmin::text),
+        (SELECT epoch FROM mesh_changes_epoch), (SELECT count(*) FROM pg_db_role_setting)
+    FROM pg_class WHERE relnamespace = 'public'::regnamespace
 """
-_SIZE = "SELECT sum(pg_relation_size(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"
 _MAX_SIZE = 2 * 2**20
 """The size in bytes above which the database is recreated, because dead rows would slow down later tests."""
 
@@ -51,8 +49,7 @@ class EmptiedDatabase:
         if not self._url:
             self._url = self._made.enter_context(self._databases.fresh())
             self._prepare(self._url)
-            with psycopg.connect(self._url) as admin:
-                self._defined = admin.execute(_DEFINED).fetchone()
+            _, _, *self._defined = self._reset()
         try:
             yield self._url
         finally:
@@ -66,18 +63,22 @@ class EmptiedDatabase:
 
     def _empty(self) -> bool:
         """Delete all rows, and return False if the database still differs from a fresh database."""
-        self._databases._end_sessions(str(conninfo_to_dict(self._url)["dbname"]), timeout=1)
         try:
-            with psycopg.connect(self._url) as admin:
-                admin.execute(f"{_EMPTY}; SELECT pg_stat_force_next_flush()")
-                admin.commit()
-                # Without the reset, the changes of earlier tests make autovacuum analyze a table during a later test.
-                # If the rows of that test are still uncommitted, the planner then takes the table to be empty.
-                admin.execute("SELECT pg_stat_reset()")
-                ((size,),) = admin.execute(_SIZE).fetchall()
-                return size <= _MAX_SIZE and self._defined == admin.execute(_DEFINED).fetchone()
+            size, catalog_writes, *defined = self._reset()
         except psycopg.Error:
             return False
+        return size <= _MAX_SIZE and not catalog_writes and defined == self._defined
+
+    def _reset(self) -> tuple[Any, ...]:
+        """Delete all rows, and return the row of `_STATE`."""
+        self._databases._end_sessions(str(conninfo_to_dict(self._url)["dbname"]), timeout=1)
+        with psycopg.connect(self._url, autocommit=True) as admin:
+            admin.execute(f"{_EMPTY}; SELECT pg_stat_force_next_flush()")
+            (state,) = admin.execute(_STATE).fetchall()
+            # Without the reset, the changes of earlier tests make autovacuum analyze a table during a later test.
+            # If the rows of that test are still uncommitted, the planner then takes the table to be empty.
+            admin.execute("SELECT pg_stat_reset()")
+        return state
 
 
 @pytest.fixture
