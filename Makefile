@@ -6,7 +6,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 DEMO_VENV := $(VENV)-demo
 LOCK_VENV := $(VENV)-lock
-# Tests also wait for servers and timers, the slow ones most of all, so more workers than cores finish sooner.
+# Tests also wait for servers and timers, so more workers than cores finish sooner.
 JOBS ?= 3
 # Ignore Python settings inherited from another checkout or virtual environment.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
@@ -58,7 +58,7 @@ test: install ## Run the quick tests, or selected tests: make test T=tests/backu
 
 test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
 	@echo "This takes about 30 minutes on two cores."
-	$(BIN)/python -m pytest -n $$(($(JOBS) + 1)) --dist worksteal -m 'slow or extended'
+	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'slow or extended'
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
 	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow tests/embedded $(SERVER_TESTS)

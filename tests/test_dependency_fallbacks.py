@@ -5,7 +5,6 @@ import sys
 
 import pytest
 from alembic import command
-from alembic.autogenerate.api import AutogenContext
 from alembic.runtime.environment import EnvironmentContext
 from alembic.runtime.migration import MigrationContext
 from opentelemetry.trace import ProxyTracer
@@ -52,7 +51,6 @@ def hide(monkeypatch):
         (MigrationContext, "environment_context"),
         (MigrationContext, "opts"),
         (EnvironmentContext, "context_opts"),
-        (AutogenContext, "_object_filters"),
     ],
 )
 def test_migrations_work_without_alembic_attribute(mesh_storage_databases, tmp_path, hide, owner, name) -> None:

@@ -54,6 +54,11 @@ def build_blocks() -> dict[Path, str]:
     repositories = {name: classes[name] for name in ("AsyncModelRepository", *(match[2] for match in attributes))}
     sync = {name.removeprefix("Async"): module.replace(".aio.", ".sync.") for name, module in repositories.items()}
     models = find_classes("models/infrastructure.py", "models/runtime.py")
+    for model in re.findall(
+        r'Aggregate\(\s*"\w+",\s*\w+\.(\w+)', (PACKAGE / "models/aggregates.py").read_text("utf-8")
+    ):
+        if model not in models:
+            raise SystemExit(f"define {model} in mesh_storage/models/infrastructure.py or runtime.py")
     public = dict.fromkeys(models, "mesh_storage.models") | dict.fromkeys(sync, "mesh_storage.sync.repositories")
     view = textwrap.dedent("".join(match[0] for match in attributes)).replace("_OnFirstUse", "_Repository")
     view = view.replace("_Repository(Async", "_Repository(repositories.Async")

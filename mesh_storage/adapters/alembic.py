@@ -1,4 +1,4 @@
-"""Alembic's undocumented names, each with a fallback. Importing this module does not import Alembic."""
+"""Alembic's undocumented names and their fallbacks. Importing this module does not import Alembic."""
 
 import sys
 import threading
@@ -17,9 +17,10 @@ def get_options(migration: Any) -> Mapping[str, Any]:
 
 def get_command(migration: Any) -> str:
     """Return the name of the running function of `alembic.command`, or of a custom command's callback."""
-    callback: Any = get_options(migration).get("fn")
-    is_builtin = getattr(callback, "__module__", None) == "alembic.command"
-    return str(callback.__qualname__.partition(".")[0] if is_builtin else getattr(callback, "__name__", ""))
+    options = get_options(migration)
+    builtins = (value for value in options.values() if getattr(value, "__module__", None) == "alembic.command")
+    callback: Any = next(builtins, None)
+    return str(callback.__qualname__.partition(".")[0] if callback else getattr(options.get("fn"), "__name__", ""))
 
 
 def is_offline() -> bool:

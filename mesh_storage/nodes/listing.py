@@ -34,7 +34,7 @@ _FILTERS = NodeFilters.__annotations__.keys()
 # Stored cursors record `region_id` before `mesh_id`, hence the reversed order.
 COLUMN_FILTERS = {
     name: NODES.columns[attribute]
-    for name in reversed([*_FILTERS])
+    for name in sorted(_FILTERS, reverse=True)
     for attribute in (name, f"mesh_{name}")
     if attribute in NODES.columns and name != "status"
 }
@@ -148,7 +148,7 @@ def _check_status(status: str | Iterable[str] | None) -> tuple[dict[str, Any], l
 def _check_values(given: Mapping[str, Any]) -> dict[str, Any]:
     """Reject unknown filters, and return the validated values of those in `COLUMN_FILTERS`."""
     for name in given.keys() - _FILTERS:
-        raise TypeError(f"got an unexpected keyword argument {name!r}; the node filters are {', '.join(_FILTERS)}")
+        raise TypeError(f"a node method got an unexpected keyword argument {name!r}; filter by {', '.join(_FILTERS)}")
     return {
         name: validation.text(name, value)
         if isinstance(column.type, sa.String)

@@ -16,6 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 from mesh_storage import MeshStorage, Message, schema
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest, _own_checksum
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.sql_helpers import column, execute, quoted, rows
@@ -33,6 +34,7 @@ from mesh_storage.testing import (
     RouteFactory,
     RoutingEntryFactory,
     StateEntryFactory,
+    factories,
 )
 from tests.support.postgres_servers import new_server
 
@@ -72,6 +74,10 @@ def save(databases: Databases, path: Path) -> Generator[Saved]:
         server = server_of(url)
         with MeshStorage.open(url) as storage:
             fill(storage)
+            with storage.begin() as uow:
+                for aggregate in AGGREGATES:  # `fill` need not know a new aggregate.
+                    if not uow.session.query(aggregate.model).count():
+                        getattr(factories, f"{aggregate.model.__name__}Factory").create(uow=uow)
             held, form = contents(server), definition(server)
             run(server, "CREATE TABLE of_others (id int)")
             manifest = storage.backup(path)

@@ -18,6 +18,7 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, models, schema
+from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.inspection import table_of
 from tests.docs.conftest import DOCS, ROOT, run
 
@@ -292,7 +293,7 @@ def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> No
 
 
 def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
-    assert len(MODELS) == 9
+    assert len(MODELS) == len(AGGREGATES)
     common = {cells[0]: cells for cells in rows(section("models.md", "Common attributes"))}
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():

@@ -73,4 +73,5 @@ def test_recipes_add_a_column_and_a_watched_aggregate(tmp_path):
     python("tools/exports.py")
     python("tools/derive.py")
     python("-m", "tools.freeze_triggers")
+    python("tools/exports.py", "--check")
     python("-c", USE)

@@ -78,7 +78,7 @@ def test_each_filter_selects_the_same_nodes_in_every_method(storage, nodes):
 
 @pytest.mark.parametrize("filters", [{"mesh_id": None}, {"selector": ""}, {"selector": {}}, {"name_contains": ""}])
 def test_bulk_write_rejects_filters_that_restrict_nothing(uow, filters):
-    with pytest.raises(InvalidInputError, match="at least one criterion"):
-        uow.nodes.delete_many(**filters)
-    with pytest.raises(InvalidInputError, match="at least one criterion"):
+    with pytest.raises(InvalidInputError, match="would match every node"):
+        uow.nodes.delete_many(lost=False, **filters)
+    with pytest.raises(InvalidInputError, match="would match every node"):
         uow.nodes.update_many(values={"port": 1}, **filters)

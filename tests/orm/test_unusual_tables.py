@@ -313,11 +313,11 @@ def test_prepared_statements_follow_search_path_changes(storage, raw, setting):
         "CREATE TABLE north.rollouts AS SELECT n AS id, 'new'::north.phase AS phase FROM generate_series(1, 2) n"
     )
     try:
-        for schema in ("public", "north", "public", "north"):
+        for namespace in ("public", "north", "public", "north"):
             with storage.begin() as uow:
-                if schema == "north":
+                if namespace == "north":
                     uow.session.execute(setting)
-                assert len(uow.repository(Rollout).page(Rollout.phase == Phase.new).items) == 2 * (schema == "north")
+                assert len(uow.repository(Rollout).page(Rollout.phase == Phase.new).items) == 2 * (namespace == "north")
     finally:
         raw.execute("DROP SCHEMA north CASCADE")
 

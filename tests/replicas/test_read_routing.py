@@ -281,7 +281,7 @@ def test_select_only_role_can_read_from_replicas(servers: Replication, opens: Op
 def test_read_falls_back_to_primary_when_replica_pools_are_exhausted(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with opens(servers, replica_pool_size=1, replica_timeout=0.3) as storage:
+    with opens(servers, replica_pool_size=1, replica_timeout=2) as storage:  # The limit includes connecting.
         put(storage, b"busy")
         servers.await_replay()
         with storage.begin(**READING) as one, storage.begin(**READING) as two:

@@ -84,10 +84,7 @@ class AsyncLazyTransaction(AsyncTransaction):
         return await super().fetch_all(statement, parameters)
 
     async def abandon(self) -> None:
-        """Close the transaction if it never acquired a connection.
-
-        In that case, there is nothing to return to the pool.
-        """
+        """Close the transaction if it never acquired a connection, and so has nothing to return to the pool."""
         if self.connected_at is None:
             self.state = RELEASED
             if self.session is not None:

@@ -607,10 +607,7 @@ class AsyncTransaction:
         raise not_committed(failure) from failure
 
     def _note_outcome(self, error: BaseException) -> None:
-        """Record the outcome of a failed COMMIT.
-
-        If `error` does not describe that outcome, raise a more specific error.
-        """
+        """Record the outcome of a failed COMMIT, and raise a more specific error if `error` does not describe it."""
         if self.checkout.failure is None:  # The COMMIT was never sent.
             return
         connection = self.connection

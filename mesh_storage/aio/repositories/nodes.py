@@ -246,16 +246,18 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     @autocommits
     @takes_filters
     async def update_many(self, *criteria: Criterion, values: Mapping[Any, Any], **filters: Unpack[NodeFilters]) -> int:
-        """Set `values` on the matching nodes, and return their number. At least one criterion or filter is required."""
+        """Update nodes like `ModelRepository.update_many`, with the filters of `page`. No filter may be None."""
         return await super().update_many(*criteria, *self._build_criteria(filters), values=values)
 
     @autocommits
     @takes_filters
     async def delete_many(self, *criteria: Criterion, **filters: Unpack[NodeFilters]) -> int:
-        """Delete the matching nodes, and return their number. At least one criterion or filter is required."""
+        """Delete nodes like `ModelRepository.delete_many`, with the filters of `page`. No filter may be None."""
         return await super().delete_many(*criteria, *self._build_criteria(filters))
 
     def _build_criteria(self, filters: NodeFilters) -> Sequence[Criterion]:
+        for name in (name for name, value in filters.items() if value in (None, "", {})):
+            raise InvalidInputError(f"{name} is None or empty, so it would match every node; omit it", field=name)
         return self._build_listing((), None, filters, is_paged=False).criteria if filters else ()
 
     @reads

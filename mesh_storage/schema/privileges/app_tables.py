@@ -66,7 +66,7 @@ def names_in(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
     for name, table in (item for collection in metadata for item in collection.tables.items()):
         if name not in TABLES:
             yield name
-            for default in (column.default for column in table.columns):
+            for default in (declared.default for declared in table.columns):
                 if isinstance(default, sqlalchemy.Sequence):
                     yield ".".join(filter(None, (default.schema, default.name)))
 
