@@ -1,6 +1,7 @@
 """The import policy: which header supplies which column, which columns are guesses, and whether a table is strict.
 
-docs/importing.md states the policy. The other modules only apply these decisions.
+docs/importing.md states the policy. The other modules only apply these decisions, and
+tests/topology/headers.toml freezes their results.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from itertools import takewhile
 
 from mesh_storage.topology.addresses import choose_address, has_addresses, is_host, parse_address
 from mesh_storage.topology.columns import COLUMNS, DIRECTIONS, column_of, is_labels, list_examples, normalized, quoted
+from mesh_storage.topology.grids import find_column
 from mesh_storage.topology.records import CONVERT, ENDS, unreadable
 from mesh_storage.topology.synonyms import COMMON_VALUES, SYNONYMS, find_misspelled, recognize
 from mesh_storage.topology.tables import Layout, Options, Table
@@ -20,6 +22,11 @@ _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^mana
 _OTHER_ADDRESS = re.compile(r"gateway|gw|mask|subnet|network|dns|ntp|peer|neighbor|remote|proxy|localaddresses")
 _SECOND_ADDRESS = re.compile(r"bmc|ipmi|^ilo|drac|oob|^old|old$|^prev|former|backup")
 _OTHER_SUBJECT = re.compile(r"^(vm|guest|virtualmachine|instance|container|pod)(name)?$|^neighbou?r(?!s|count)")
+_MAYBE_SUBJECT = re.compile(
+    r"(service|workload|app|application|database|db|job|process|website|vhost|jail|lxc|ct|vps|server|machine|computer"
+    r"|interface|iface|intf|if|nic)(name)?|vmid"
+)
+"""Matches what runs on a device or is part of it, and may have its own address."""
 _OTHER_END = re.compile(
     r"^(remote|peer|neighbo|connect(ed|s)to|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)"
 )
@@ -70,7 +77,7 @@ class ColumnMapping:
             self._choose(name, [header for header in headers if self._is_plausible(name, header)])
         if table.kind == "nodes":
             self._guess_address()
-        is_strict = self._is_ours or not _REQUIRED.isdisjoint(self._misspelled.values())
+        is_strict = (self._is_ours and not self._is_inventory()) or not _REQUIRED.isdisjoint(self._misspelled.values())
         if self._is_graphml and table.kind == "routes":
             is_strict = not has_lenient_nodes
         elif extends_ours and table.kind == "nodes" and "ip_address" not in self.headers:  # It may name cables.
@@ -113,6 +120,13 @@ class ColumnMapping:
         has_address_synonym = "ip_address" in self.candidates.keys() - self._own
         return is_exact or 2 * len(self._own) >= len(headers) + has_address_synonym
 
+    def _is_inventory(self) -> bool:
+        """Return whether another tool has probably written the table, even if most of its headers are also ours."""
+        if "ip_address" not in self.headers:
+            return self.headers.keys() == {"id", "name"}
+        has_other_columns = len(self._table.samples) > len(self._own) + len(self._misspelled)
+        return has_other_columns and self.headers["ip_address"].lower() != "ip_address"
+
     def _is_plausible(self, name: str, header: str) -> bool:
         values = self._table.samples[header]
         if name == "labels":  # Neo4j and others have a column of this name with another meaning.
@@ -143,19 +157,26 @@ class ColumnMapping:
         if declares_nodes or "name" in {*self._own, *self.chosen, *self._disabled}:
             return
         name = self.headers.get("name", "")
-        is_weak = normalized(name) in COMMON_VALUES
-        has_keys = self.headers.keys() >= {"name", "ip_address"}
+        has_address = "ip_address" in self.headers
         others = [
             header for header in samples if header not in self.headers.values() and not _has_flags(samples[header])
         ]
-        patterns = (_OTHER_SUBJECT, _OTHER_END) if is_weak or not has_keys else (_OTHER_SUBJECT,)
-        rivals = [header for header in others if any(pattern.search(normalized(header)) for pattern in patterns)]
-        if is_weak and not (normalized(name) == "label" and "id" in self.headers):  # Gephi's nodes are `Id,Label`.
+        ends = [header for header in others if _OTHER_END.search(normalized(header))]
+        rivals = [header for header in others if _OTHER_SUBJECT.search(normalized(header))]
+        if not (name and has_address):
+            rivals += ends
+        if not (name or has_address) and "id" in self.headers and _has_flags(samples[self.headers["id"]]):
+            may_link = self._table.layout is Layout.INVENTORY and len(others) >= len(ENDS)  # APIs also number links.
+            rivals += [header for header in others if may_link or find_column("routes", header) in ENDS]
+        is_gephi = normalized(name) == "label" and "id" in self.headers
+        if normalized(name) in COMMON_VALUES and not is_gephi:
             unused = self._list_unused()
-            repeats = len({*map(str, samples[name])}) < len(samples[name])
+            subjects = [header for header in unused if _MAYBE_SUBJECT.fullmatch(normalized(header))]
             before = {*takewhile(name.__ne__, samples)}
-            rivals += [header for header in unused if repeats or (header in before and _has_names(samples[header]))]
-            if unused or repeats:
+            rivals += [header for header in subjects if header in before and _has_names(samples[header])]
+            if repeats := len({*map(str, samples[name])}) < len(samples[name]):
+                rivals += subjects + ends if has_address else unused
+            if subjects or ends or repeats:
                 self.guessed |= self.headers.keys() - self.chosen.keys()
         if rivals:
             raise unreadable(
@@ -188,7 +209,8 @@ class ColumnMapping:
         unused = self._list_unused()
         if "name" not in self._disabled and (self._is_graphml or self.is_lenient or not self._is_ours):
             self.fallbacks["name"] = [header for header in unused if normalized(header) == "label"]
-        if "ip_address" not in {*self.chosen, *self._disabled} and not (self._is_ours and "ip_address" in self._own):
+        has_own_address = self._is_ours and "ip_address" in self._own and not self._is_inventory()
+        if "ip_address" not in {*self.chosen, *self._disabled} and not has_own_address:
             matches = [(match, header) for header in unused if (match := recognize("nodes", header))]
             headers = [header for (name, _), header in sorted(matches) if name == "ip_address"]
             # The id of a NetJSON node is usually its main address.

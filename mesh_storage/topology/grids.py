@@ -36,7 +36,8 @@ class Header(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def _find_column(kind: Kind, header: str) -> str | None:
+def find_column(kind: Kind, header: str) -> str | None:
+    """Return the column that a header stands for, if any."""
     match = recognize(kind, header)
     return match[0] if match else None
 
@@ -47,8 +48,8 @@ def parse_header(line: int, cells: list[Any], options: Options, delimiter: str =
     chosen = {
         name for name, header in options.columns.items() if header and normalized(header) in map(normalized, texts)
     }
-    routes = {*chosen, *(_find_column("routes", text[:100]) for text in texts)} - {None}
-    nodes = {*chosen, *(_find_column("nodes", text[:100]) for text in texts)} - {None}
+    routes = {*chosen, *(find_column("routes", text[:100]) for text in texts)} - {None}
+    nodes = {*chosen, *(find_column("nodes", text[:100]) for text in texts)} - {None}
     own = {*chosen, *(column.name for text in texts for kind in KINDS if (column := column_of(kind, text[:100])))}
     # Our names outrank synonyms: `name,port,from,to` lists nodes, and `source,target,host,ip` lists routes.
     has_nodes = {"name", "ip_address"} <= (own if {*ENDS} <= own else nodes)
@@ -57,7 +58,7 @@ def parse_header(line: int, cells: list[Any], options: Options, delimiter: str =
         return Header(len(routes), line, "routes", texts, delimiter)
     # An id next to one end of a link belongs to an edge list whose other end was not recognized.
     if nodes & {"name", "ip_address"} or ("id" in nodes and routes.isdisjoint({"source", "target"})):
-        certain = {_find_column("nodes", text[:100]) for text in texts if normalized(text) not in COMMON_VALUES}
+        certain = {find_column("nodes", text[:100]) for text in texts if normalized(text) not in COMMON_VALUES}
         is_doubtful = not chosen and certain.isdisjoint({"name", "ip_address"})
         return Header(len(nodes), line, "nodes", texts, delimiter, is_doubtful)
     return None
@@ -141,7 +142,7 @@ def build_table(source: str, header: Header, read_lines: Callable[[], Iterable[L
             "separate file for each, or pass --column name=name to read the nodes",
         )
     names = _name_columns(header)
-    numeric = [name for name in names.values() if _find_column(header.kind, name) in NUMERIC]
+    numeric = [name for name in names.values() if find_column(header.kind, name) in NUMERIC]
     marks: set[str | None] = set()
 
     def scan_rows() -> Iterator[Row | Problem]:

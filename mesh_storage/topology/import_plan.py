@@ -31,6 +31,7 @@ _SHARED_NAME = "new nodes share a name with nodes of other meshes: {}; use their
 _IN_A_MESH = "names match existing nodes of a mesh: {}; pass --mesh to import the file as a separate mesh"
 _ALSO_IN_A_MESH = "names match the node without a mesh, but also exist in a mesh: {}; pass --mesh to choose the mesh"
 _OTHER_NAME = "nodes are stored under another of their attributes: {}; choose the name with --column name=HEADER"
+_PADDED = "new meshes or nodes have spaces around their names: {}; remove the spaces to match the names without them"
 _PREVIEW_ROWS = 10
 """The number of added rows, and of changed rows, that the preview shows for each table."""
 
@@ -280,6 +281,8 @@ class ImportPlan:
     def _add(self, kind: Kind, values: Values) -> Values:
         row = {**values, "id": next(self._new_ids[kind], None) or new_id(SINGULAR[kind])}
         self.changes[kind].added.append(row)
+        if "name" in row and row["name"] != row["name"].strip():
+            self._notes[_PADDED].append(row["name"])
         if len(self.changes[kind].added) <= _PREVIEW_ROWS:
             shown = {name: values[name] for name in (*ATTRIBUTES[kind], "labels") if name in values and name != "name"}
             self.preview.append(RowChange(kind, self._describe(row), None, shown))

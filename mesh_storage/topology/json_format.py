@@ -6,13 +6,14 @@ import json
 import re
 from collections.abc import Iterator
 from decimal import Decimal
+from itertools import islice
 from typing import Any, cast
 
 from mesh_storage.topology.columns import list_examples, normalized
 from mesh_storage.topology.grids import parse_header
 from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_value_count
 from mesh_storage.topology.records import CONVERT, CONVERT_TEXT, ENDS, KINDS, Kind, Problem, Topology, unreadable
-from mesh_storage.topology.tables import Layout, Options, Row, Table, drain, sample_columns
+from mesh_storage.topology.tables import SAMPLE_SIZE, Layout, Options, Row, Table, drain, sample_columns
 
 _SHAPE = 'the file must contain an object with the lists "meshes", "nodes", "routes", "links" or "devices"'
 _STRING = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')
@@ -42,7 +43,8 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
         file.warnings.append(f"unknown keys are ignored: {list_examples(unused, 20)}{advice}")
     bidirectional = document.get("directed") is not True if is_node_link else None
     layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
-    layouts = {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
+    layouts = {"nodes": Layout.NODE_LINK} if is_foreign and "routes" in keys else {}
+    layouts |= {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
     rows: dict[Kind, list[Row | Problem]] = {
         kind: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional)] for kind, key in keys.items()
     }
@@ -68,9 +70,12 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
     return _unwrap(members)
 
 
-def _find_kind(items: list[Any], options: Options) -> Kind:
-    header = parse_header(0, [*_as_object(items[0])], options) if items else None
-    return header.kind if header else "nodes"
+def _find_kind(items: Any, options: Options) -> Kind:
+    """Return what most of the first items describe, because any one of them may lack a key."""
+    first = map(_as_object, islice(_as_object(items).values() or items, SAMPLE_SIZE))
+    headers = (parse_header(0, [*(item if _has_own_keys(item) else _unwrap({**item}))], options) for item in first)
+    kinds = [header.kind for header in headers if header]
+    return "routes" if kinds and kinds.count("routes") >= kinds.count("nodes") else "nodes"
 
 
 def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict[Kind, str]:
@@ -82,6 +87,10 @@ def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict
                 keys.setdefault(kind, key)
             elif key == kind:
                 raise unreadable(source, _SHAPE)
+    key = keys.get("nodes", "")
+    has_chosen_ends = keys.keys() == {"nodes"} and any(map(options.columns.get, ENDS))
+    if (key.lower() in ("results", "result") or has_chosen_ends) and _find_kind(document[key], options) == "routes":
+        keys["routes"] = keys.pop("nodes")
     lists = [key for key, value in document.items() if key != "errors" and _has_objects(value) and type(value) is list]
     if not keys and len(lists) != 1:
         raise unreadable(source, f"{_SHAPE}, or only one list; {CONVERT}")
@@ -95,6 +104,10 @@ def _as_object(value: Any) -> dict[str, Any]:
 def _has_objects(value: Any) -> bool:
     items = value if issubclass(value.__class__, list) else _as_object(value).values()
     return bool(items) and all(isinstance(item, dict) for item in items)
+
+
+def _has_own_keys(item: dict[str, Any]) -> bool:
+    return {*ENDS} <= item.keys() or ("name" in item and not item.keys().isdisjoint(("ip_address", "port")))
 
 
 def _unwrap(item: dict[str, Any]) -> dict[str, Any]:
@@ -112,8 +125,7 @@ def _read_rows(key: str, items: Any, layout: Layout, *, bidirectional: bool | No
         if not issubclass(item.__class__, dict):
             yield Problem(location, "1", "the item must be an object")
             continue
-        has_own_keys = {*ENDS} <= item.keys() or ("name" in item and not item.keys().isdisjoint(("ip_address", "port")))
-        cells = item if has_own_keys and layout is Layout.PLAIN else _unwrap(item)
+        cells = item if layout is Layout.PLAIN and _has_own_keys(item) else _unwrap(item)
         for header, value in cells.items():
             if header != "labels" and (related := _as_object(value)):  # REST APIs nest a related object.
                 names = ("id", "name") if header in ENDS else ("address", "value", "name")

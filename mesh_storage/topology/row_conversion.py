@@ -21,7 +21,7 @@ Adjustments = defaultdict[tuple[Kind, str], list[str]]
 """The locations of the adjusted rows, by kind and warning."""
 _ADDRESS_HEADER = re.compile(r"([a-z]+[ _])?(ip(v[46])?|(ip)?add?r(esse?)?)", re.IGNORECASE)
 _WORD = re.compile(r"[\w-]+")
-_STATUS_WORDS = re.compile(r"[A-Za-z_ -]+")
+_STATUS_WORDS = re.compile(r"[_ -]*[A-Za-z][A-Za-z_ -]*")
 
 
 class RowConverter:
@@ -91,12 +91,12 @@ class RowConverter:
             guessed.add("bidirectional")
 
     def _adjust_status(self, row: Row, cells: dict[str, Any]) -> None:
-        if self._mapping.is_lenient and cells.get("status") not in (None, EMPTY):
-            status = cells.pop("status")
-            if isinstance(status, str) and _STATUS_WORDS.fullmatch(status):
-                cells["status"] = status.replace("-", "_")
-            else:
-                self._warn(row, "ignored the status of {rows}, because it is not a word")
+        status = cells.get("status")
+        if isinstance(status, str) and _STATUS_WORDS.fullmatch(status):
+            cells["status"] = status.replace("-", "_")
+        elif self._mapping.is_lenient and status not in (None, EMPTY):
+            del cells["status"]
+            self._warn(row, "ignored the status of {rows}, because it is not a word")
 
     def _complete_address(self, row: Row, cells: dict[str, Any], record: Record) -> bool:
         """Clean the address or find another one. Return whether it is certain enough to replace a stored address."""

@@ -161,3 +161,27 @@ def test_export_warns_if_it_is_too_large_to_import(mesh_storage, tmp_path, monke
     assert topology.export_file(mesh_storage, path).warnings == ()
     monkeypatch.setitem(MAX_BYTES, suffix, path.stat().st_size - 1)
     assert "limit" in topology.export_file(mesh_storage, path).warnings[0]
+
+
+@pytest.mark.parametrize("key", ["results", "Result", "items", "devices"])
+@pytest.mark.parametrize(("source", "target"), [("side_a", "side_b"), ("start", "end"), ("source", "sink")])
+def test_advice_for_links_with_unknown_keys_works(load, key, source, target):
+    content = {key: [{"id": 7, source: "gw", target: {"name": "b"}}]}
+    with pytest.raises(InvalidInputError, match="--column source="):
+        load(content)
+    assert load(content, columns={"source": source, "target": target}, create_nodes=True).routes.added == 1
+
+
+@pytest.mark.parametrize(
+    ("content", "options"),
+    [
+        ([{"name": "a", "ip_address": "a", "mesh": " office "}], {}),
+        ({"meshes": [{"name": " office "}]}, {}),
+        ([{"name": " office ", "ip_address": "a"}], {}),
+        ([{"source": "gw", "target": " office "}], {"create_nodes": True}),
+        ("name,ip_address\na,a", {"mesh": " office "}),
+        ('<graphml><graph><node id="a"><data key="mesh"> office </data></node></graph></graphml>', {"suffix": "xml"}),
+    ],
+)
+def test_padded_name_causes_a_warning(load, content, options):
+    assert any("spaces around their names: ' office '" in warning for warning in load(content, **options).warnings)
