@@ -1,4 +1,9 @@
-<%! from mesh_storage.schema.migrations import compatibility %>\
+<%!
+from mesh_storage.schema.migrations import compatibility, foreign_revisions
+
+# Alembic shows an error from this block, but would hide one from the body of the template.
+foreign_revisions.check_new_revision()
+%>\
 """${message}."""
 
 from alembic import op

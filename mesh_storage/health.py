@@ -7,10 +7,13 @@ from datetime import datetime, timedelta
 
 from mesh_storage import schema
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
+from mesh_storage.models.table_names import TABLES
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Statement
+from mesh_storage.schema import table_lookup
 from mesh_storage.schema.privileges import api_roles
-from mesh_storage.schema.repairing import BROKEN
+from mesh_storage.schema.repairing import BROKEN, RECOVERED
+from mesh_storage.schema.sql_helpers import literals
 
 TIMEOUT_S = 1.5
 """The timeout of a health check, in seconds.
@@ -36,6 +39,17 @@ _CHANGED = """
         ORDER BY 1
     )
 """
+_HIDDEN = f"""
+    ARRAY(
+        SELECT name FROM unnest(ARRAY[{literals(*TABLES)}]) AS name
+        WHERE row_security_active(to_regclass(name)) AND has_table_privilege(to_regclass(name), 'SELECT')
+        AND NOT EXISTS (
+            SELECT FROM pg_policy, unnest(polroles) AS role WHERE polrelid = to_regclass(name)
+            AND polpermissive AND polcmd IN ('r', '*') AND (role = 0 OR pg_has_role(role, 'USAGE'))
+        )
+        ORDER BY 1
+    )
+"""  # noqa: S608 - no user input
 FACTS = Statement(
     f"""
     SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
@@ -45,13 +59,16 @@ FACTS = Statement(
         (SELECT greatest(0, 2147483647 - 3000000 - greatest(max(age(datfrozenxid)), max(mxid_age(datminmxid))))
             FROM pg_database),
         {BROKEN},
-        {_CHANGED}
+        {_CHANGED},
+        {_HIDDEN},
+        {RECOVERED}
     """,  # noqa: S608 - no user input
 )
 """Query for the server's status.
 
 The query returns whether the server is read-only, whether Citus is installed and whether API roles may exist. It also
-returns the values for the `Health` fields `transactions_left`, `broken` and `changed_collations`.
+returns the values for the `Health` fields `transactions_left`, `broken`, `changed_collations`, `hidden_tables` and
+`recovered`.
 """
 EXPOSED = Statement(api_roles.EXPOSED)
 """Query for the `Health` fields `exposed_tables` and `exposed_to`."""
@@ -139,11 +156,21 @@ class Health:
     """The collations whose version has changed since indexes were built with them, such as `DATABASE mesh`. The
     affected indexes may miss existing rows and allow duplicates."""
     exposed_tables: tuple[str, ...] = ()
-    """The library's tables and sequences that a provider's HTTP data API can use, such as `public.nodes`."""
+    """The library's tables and sequences that a provider's HTTP data API can use, such as `public.nodes`.
+
+    Application tables are included if they have a foreign key to a library table, and no row-level security.
+    """
     exposed_to: tuple[str, ...] = ()
     """The API roles that have privileges on `exposed_tables`, such as `anon`, and `PUBLIC` if they come from there.
 
     They do not affect `ok`.
+    """
+    hidden_tables: tuple[str, ...] = ()
+    """The library's tables that have row-level security, but no policy that lets this role read a row."""
+    recovered: bool = False
+    """Whether the server finished a point-in-time recovery or was promoted, and `repair` has not run since.
+
+    Only the owner of the tables can detect this, and only until the server restarts. It does not affect `ok`.
     """
 
     @property
@@ -151,8 +178,8 @@ class Health:
         """Messages that tell an operator which problems were found and how to fix them.
 
         The messages cover a full disk, transaction ID wraparound, missing or disabled database objects, failed Citus
-        workers, changed collations and exposed tables. Some of these cause no failure yet, so `ok` can be True even if
-        there is advice.
+        workers, changed collations, exposed or hidden tables, a recovery, and a misplaced application revision. Some of
+        these cause no failure yet, so `ok` can be True even if there is advice.
         """
         advice: list[str] = []
         if self.error is not None and self.error.sqlstate == DISK_FULL:
@@ -184,9 +211,18 @@ class Health:
         if self.exposed_to:
             roles = ", ".join(self.exposed_to)
             advice.append(
-                f"clients of an HTTP data API can use the library's tables through the privileges of {roles}. Give "
+                f"clients of an HTTP data API can use your mesh's tables through the privileges of {roles}. Give "
                 "your services their own privileges (see docs/roles.md), and run, as the owner of the tables: "
                 f"REVOKE ALL ON {', '.join(self.exposed_tables)} FROM {roles} CASCADE"
+            )
+        if self.hidden_tables:
+            advice.append(table_lookup.HIDDEN_TABLES.format(", ".join(self.hidden_tables)))
+        if table_lookup.is_foreign(self.revision):
+            advice.append(table_lookup.FOREIGN_REVISION.format(self.revision))
+        if self.recovered:
+            advice.append(
+                "the server was recovered or promoted; if that lost any commit, versions and fencing tokens will be "
+                "reused. Run, as the owner of the tables: mesh-storage repair"
             )
         return tuple(advice)
 
@@ -194,13 +230,13 @@ class Health:
     def ok(self) -> bool:
         """Whether the database is connected and writable, its schema is compatible, and this role can read its tables.
 
-        In addition, `broken`, `changed_collations` and `silent_workers` must be empty.
+        In addition, `broken`, `changed_collations`, `hidden_tables` and `silent_workers` must be empty.
 
         Write privileges are not required, because the role may be read-only. See `missing_privileges`.
         """
         readable = not any(privilege.startswith("SELECT") for privilege in self.missing_privileges)
         fits = schema.fits(self.revision, self.oldest_release) and not self.silent_workers
-        intact = not self.broken and not self.changed_collations
+        intact = not self.broken and not self.changed_collations and not self.hidden_tables
         return self.connected and self.writable and fits and readable and intact
 
 

@@ -36,7 +36,7 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
         async with await pool.acquire(options) as transaction:
             started = time.perf_counter()
             (row,) = await transaction.fetch_all(health.FACTS)
-            is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations = row
+            is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations, hidden, recovered = row
             facts = replace(
                 facts,
                 connected=True,
@@ -44,6 +44,8 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                 round_trip_ms=(time.perf_counter() - started) * 1000,
                 transactions_left=transactions_left,
                 changed_collations=tuple(collations),
+                hidden_tables=tuple(hidden),
+                recovered=recovered,
             )
             try:
                 if with_position:

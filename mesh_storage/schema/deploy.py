@@ -42,13 +42,14 @@ _UPGRADE = (
 def script_location() -> Path:
     """Return the migrations directory, which is inside the installed package or next to the package in a checkout."""
     package = Path(__file__).parent.parent
-    return next(path for path in (package / "alembic", package.parent / "alembic") if (path / "env.py").exists())
+    candidates = (package / "alembic", package.parent / "alembic")  # A Windows checkout may have no symbolic link.
+    return next(path.resolve() for path in candidates if (path / "env.py").exists())
 
 
 @functools.cache
 def revisions() -> tuple[str, ...]:
     """Return the IDs of all migration revisions, oldest first (sorted by file name)."""
-    files = (script_location() / "versions").glob("[0-9]*_*.py")
+    files = (script_location() / "versions").glob("[0-9][0-9][0-9][0-9]_*.py")
     return tuple(sorted(file.name.split("_", 1)[0] for file in files))
 
 
@@ -90,7 +91,8 @@ def fits(revision: str | None, oldest_release: str | None = None) -> bool:
             database. If omitted, the schema must be exactly at this release's head revision. Operations that change the
             schema need this stricter check.
     """
-    return revision == head() or (revision not in revisions() and oldest_release in revisions())
+    is_newer = revision not in revisions() and not table_lookup.is_foreign(revision)
+    return revision == head() or (is_newer and oldest_release in revisions())
 
 
 def check(revision: str | None, oldest_release: str | None = None) -> None:
@@ -104,6 +106,8 @@ def check(revision: str | None, oldest_release: str | None = None) -> None:
         return
     if revision is None:
         raise SchemaMismatchError(f"the database has no mesh_storage schema; to deploy revision {head()}, {_UPGRADE}")
+    if table_lookup.is_foreign(revision):
+        raise SchemaMismatchError(table_lookup.FOREIGN_REVISION.format(revision))
     if revision in revisions():
         raise SchemaMismatchError(
             f"the schema is out of date: the database is at revision {revision}, this mesh_storage requires {head()}; "

@@ -10,10 +10,10 @@ import psycopg
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema import deploy
+from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import frozen_sql, runner
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
-from mesh_storage.schema.sql_helpers import execute, quoted, translated, value
+from mesh_storage.schema.sql_helpers import execute, literals, quoted, translated, value
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.settings import Settings
@@ -52,6 +52,14 @@ BROKEN = f"""
     )
 """
 """An SQL expression that lists missing or disabled objects. It reads only the catalogs, so any role can evaluate it."""
+RECOVERED = f"""
+    NOT pg_is_in_recovery() AND pg_last_xact_replay_timestamp() IS NOT NULL AND EXISTS (
+        SELECT FROM pg_sequences WHERE sequencename = '{library_triggers.SEQUENCE}'
+        AND schemaname = ANY(current_schemas(false)) AND last_value
+        BETWEEN {library_triggers.BEGUN} AND extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000000
+    )
+"""
+"""An SQL condition that is true from a recovery or promotion until a repair, which sets the sequence to the time."""
 
 
 def repair(url: str | Settings | None = None) -> tuple[str, ...]:
@@ -59,8 +67,9 @@ def repair(url: str | Settings | None = None) -> tuple[str, ...]:
 
     The sequences for row versions, fencing tokens and delivery order are advanced past every value used so far. Missing
     or disabled triggers are recreated, as are the worker functions of a distributed database. Watchers and caches are
-    made to reload, because some changes may be missing from the change log. Nothing else is changed, so a repair is
-    safe to run at any time.
+    made to reload, because some changes may be missing from the change log. If the database records an
+    application's revision in place of the library's, that record is removed and the schema is upgraded. Nothing else
+    is changed, so a repair is safe to run at any time.
 
     Connect as the table owner. If `url` is omitted, the settings are read from the environment. A repair uses the same
     timeouts as a migration.
@@ -82,6 +91,7 @@ def repair(url: str | Settings | None = None) -> tuple[str, ...]:
 
 def repair_server(server: Server) -> tuple[str, ...]:
     require_session(server)
+    removed = _remove_foreign_revision(server)
     with translated(), runner.migration_lock(server.connect), runner.connect(server.connect) as connection:
 
         def carry_out(step: tuple[str, ...]) -> None:
@@ -90,7 +100,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
 
         try:
             execute(connection, f"SET search_path TO {quoted(deploy.locate_complete(connection).namespace)}")
-            broken = tuple(value(connection, f"SELECT {BROKEN}"))
+            broken = (*removed, *value(connection, f"SELECT {BROKEN}"))
             for step in _plan_steps():
                 runner.retry_while_locked(functools.partial(carry_out, step))
         except psycopg.errors.InsufficientPrivilege as error:
@@ -99,6 +109,19 @@ def repair_server(server: Server) -> tuple[str, ...]:
             ) from error
     logger.info("repaired", extra={"event": "repair", "broken": list(broken)})
     return broken
+
+
+def _remove_foreign_revision(server: Server) -> tuple[str, ...]:
+    with translated(), runner.connect(server.connect) as connection:
+        location = table_lookup.locate(connection)
+        if not table_lookup.is_foreign(location.revision):
+            return ()
+        # The true revision is unknown. Without a record, the upgrade starts from the oldest compatible release, and
+        # the revisions since then can run again.
+        table = quoted(location.namespace, table_names.REVISION_TABLE)
+        execute(connection, f"DELETE FROM {table} WHERE version_num = {literals(str(location.revision))}")
+    deploy.upgrade_server(server)
+    return (f"revision {location.revision} in {table_names.REVISION_TABLE}",)
 
 
 def _plan_steps() -> tuple[tuple[str, ...], ...]:

@@ -22,7 +22,7 @@ from mesh_storage.models.table_names import (
     TABLES,
     VERSION_TABLE,
 )
-from mesh_storage.schema.sql_helpers import Connection, column, literals, quoted, rows
+from mesh_storage.schema.sql_helpers import Connection, column, literals, quoted, rows, value
 
 FORMER_REVISIONS = tuple(f"{number:04}" for number in range(1, 10))
 """The revisions whose releases store the schema revision in `FORMER_VERSION_TABLE`."""
@@ -37,6 +37,15 @@ later releases created."""
 COLLISION_HINT = (
     "If a listed table belongs to your application, this is a name collision: move that table to a separate schema "
     "that is not on the search_path (see docs/schema.md#table-name-collisions)"
+)
+FOREIGN_REVISION = (
+    "the database records {} as its mesh_storage revision, but that is a revision of your application, so the schema "
+    "cannot be checked or upgraded. To correct the record and upgrade, keeping all tables and rows, run as their "
+    "owner: mesh-storage repair (see docs/deploying.md#a-revision-in-the-wrong-place)"
+)
+HIDDEN_TABLES = (
+    "row-level security hides all rows of {} from this role, because no policy admits it. For each table, run as its "
+    "owner: CREATE POLICY service ON ... TO your_role USING (true), or ALTER TABLE ... DISABLE ROW LEVEL SECURITY"
 )
 
 _Path: TypeAlias = Mapping[str, Mapping[str, int]]
@@ -72,6 +81,11 @@ def missing(revision: str | None, existing: Collection[str]) -> list[str]:
     return [
         name for name, since in SINCE.items() if revision is not None and since <= revision and name not in existing
     ]
+
+
+def is_foreign(revision: str | None) -> bool:
+    """Return whether a revision cannot belong to any release, whose revisions all have four digits."""
+    return revision is not None and not re.fullmatch("[0-9]{4}", revision)
 
 
 def locate(connection: Connection) -> Location:
@@ -195,10 +209,13 @@ def _revision(connection: Connection, namespace: str, existing: Collection[str])
     for table in listed:
         if len(revisions := [revision for name, revision in stored if name == table]) > 1:
             raise _ambiguous(f"{namespace}.{table}", revisions)
+    empty = [quoted(namespace, table) for table in listed if table not in dict(stored)]
+    if hidden := [name for name in empty if value(connection, f"SELECT row_security_active({literals(name)})")]:
+        raise ConfigurationError(HIDDEN_TABLES.format(", ".join(hidden).replace('"', "")))
     oldest, revision = map(dict(stored).get, (VERSION_TABLE, REVISION_TABLE))
     # `REVISION_TABLE` is stale if the database was last migrated by a release that only updates `VERSION_TABLE`.
     known = oldest is not None and revision is not None and _LAST_SINGLE_TABLE_REVISION <= oldest < revision
-    return (revision if known else oldest), oldest
+    return (revision if known or is_foreign(revision) else oldest), oldest
 
 
 def _resolve_schemas(path: _Path) -> dict[str, str]:

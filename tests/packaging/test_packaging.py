@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
+from textwrap import dedent
 
 import psycopg
 import pytest
@@ -225,3 +226,27 @@ def test_mypy_finds_type_hints_in_installed_package(installed: Installed) -> Non
     program.write_text("import mesh_storage\n\nreveal_type(mesh_storage.MeshStorage.open)\n")
     mypy = [sys.executable, "-P", "-m", "mypy", "--strict", "--python-executable", installed.programs / "python"]
     assert "MeshStorage" in run(*mypy, program, cwd=installed.work)
+
+
+def test_refused_revision_shows_the_way_to_the_first_migration(installed: Installed, url: str, tmp_path: Path) -> None:
+    application = replace(installed, work=tmp_path)
+    configuration = tmp_path / "alembic.ini"
+    configuration.write_text("[alembic]\nscript_location = mesh_storage:alembic\n")
+    message = application.alembic("revision", "-m", "add orders", url=url, fails=True)
+    command, lines, environment, *_ = map(dedent, re.findall(r"(?m)(?:^    .*\n)+", message))
+    application.alembic(*command.split()[1:])
+    configuration.write_text(f"[alembic]\n{lines}")
+    (tmp_path / "migrations/env.py").write_text(environment)
+    application.alembic("revision", "-m", "add orders", "--rev-id", "first", url=url)
+    application.alembic("upgrade", "head", url=url)
+    assert (revision(url), revision(url, "alembic_version")) == (schema.head(), "first")
+
+
+def test_upgrade_names_a_revision_file_left_in_the_package(installed: Installed, url: str) -> None:
+    (versions,) = installed.wheel.parent.glob("venv/**/lib/*/site-packages/mesh_storage/alembic/versions")
+    stray = versions / "7be41c09d2aa_add_orders.py"
+    stray.write_text("revision = '7be41c09d2aa'\ndown_revision = '0034'\n")
+    try:
+        assert stray.name in installed.run("mesh-storage", "upgrade", url=url, fails=True)
+    finally:
+        stray.unlink()

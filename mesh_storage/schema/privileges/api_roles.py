@@ -47,9 +47,14 @@ These are the roles with a usual name that cannot log in, and the roles that the
 """
 
 EXPOSED = f"""
-    WITH api_role AS ({API_ROLES}), exposed AS (
+    WITH api_role AS ({API_ROLES}), ours AS (
+        SELECT to_regclass(name)::oid AS id FROM unnest(ARRAY[{literals(*TABLES, *SEQUENCES)}]) AS name
+    ), referring AS (
+        SELECT conrelid FROM pg_constraint JOIN pg_class ON pg_class.oid = conrelid
+        WHERE confrelid IN (TABLE ours) AND NOT relrowsecurity
+    ), exposed AS (
         SELECT concat(relnamespace::regnamespace, '.', quote_ident(relname)) AS name, api_role.oid AS role, grantee
-        FROM unnest(ARRAY[{literals(*TABLES, *SEQUENCES)}]) AS name JOIN pg_class ON pg_class.oid = to_regclass(name),
+        FROM (TABLE ours UNION TABLE referring) AS checked JOIN pg_class ON pg_class.oid = id,
         LATERAL (
             SELECT grantee FROM aclexplode(relacl)
             UNION
@@ -63,7 +68,7 @@ EXPOSED = f"""
         SELECT role::regrole::text FROM exposed UNION SELECT 'PUBLIC' FROM exposed WHERE grantee = 0 ORDER BY 1
     )
 """
-"""A query for the library's tables and sequences that API roles can use, and for the roles to revoke them from."""
+"""A query for `Health.exposed_tables`, and for the roles to revoke them from."""
 
 
 def close_new_objects_sql(*more_tables: str) -> str:

@@ -1,0 +1,55 @@
+"""`health` recognizes hidden tables, exposed application tables and a recovered server."""
+
+import pytest
+
+from mesh_storage import ConfigurationError, MeshStorage, schema
+from tests.support import roles
+from tests.support.postgres_servers import execute, new_replication
+
+
+@pytest.mark.parametrize("table", ["mesh_revision", "mesh_alembic_version"])
+def test_hidden_revision_is_not_reported_as_a_missing_schema(mesh_storage_url, raw, service, table):
+    raw.execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
+    with pytest.raises(ConfigurationError, match=f"row-level security.*{table}"):
+        MeshStorage.open(service.url(mesh_storage_url))
+
+
+def test_table_is_hidden_until_a_policy_admits_the_role(mesh_storage_url, raw, service):
+    raw.execute("ALTER TABLE nodes ENABLE ROW LEVEL SECURITY; CREATE POLICY other ON nodes TO pg_monitor USING (true)")
+    with MeshStorage.open(service.url(mesh_storage_url)) as storage:
+        health = storage.health()
+        assert (health.ok, health.hidden_tables) == (False, ("nodes",))
+        assert "CREATE POLICY" in health.advice[0]
+        raw.execute(f"CREATE POLICY service ON nodes TO {roles.NAME} USING (true)")
+        assert storage.health().ok
+
+
+@pytest.mark.slow
+def test_exposed_table_that_refers_to_nodes_is_reported():
+    with MeshStorage.open("memory:") as storage, storage.unit_of_work() as uow:
+        for sql, exposed in (
+            ("CREATE ROLE anon; CREATE TABLE tokens (id text REFERENCES nodes); CREATE TABLE news ()", ()),
+            ("GRANT ALL ON tokens, news TO anon", ("public.tokens",)),
+            ("ALTER TABLE tokens ENABLE ROW LEVEL SECURITY", ()),
+        ):
+            uow.session.connection().exec_driver_sql(sql)
+            uow.commit()
+            assert storage.health().exposed_tables == exposed
+
+
+@pytest.mark.slow
+def test_repair_is_advised_after_a_recovery_but_not_after_a_crash(programs):
+    with new_replication(programs, standbys=1) as servers:
+        schema.upgrade(servers.url())
+        execute(servers.primary, "INSERT INTO mesh_state (key, value) VALUES ('leader', '')")
+        servers.await_replay()
+        servers.primary.stop()
+        servers.primary.start()
+        with MeshStorage.open(servers.url()) as storage:
+            assert storage.health().advice == ()
+        servers.promote(servers.standbys[0])
+        with MeshStorage.open(servers.url()) as storage:
+            storage.state.put("leader", b"new")
+            assert "mesh-storage repair" in storage.health().advice[0]
+            schema.repair(servers.url())
+            assert storage.health().advice == ()
