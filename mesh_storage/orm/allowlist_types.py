@@ -5,6 +5,8 @@ Values of these types are validated both on the fast path and when a call falls 
 
 from __future__ import annotations
 
+import inspect
+from functools import cache
 from typing import Any
 
 import sqlalchemy as sa
@@ -22,6 +24,20 @@ _TYPES = (
 """
 _TYPE_HOOKS = {"bind_expression", "column_expression", "bind_processor", "result_processor"}
 """The fast path supports a `TypeDecorator` of a supported type unless it overrides one of these methods."""
+_OPTIONS = {
+    *("length", "collation", "collation_schema", "varying", "precision", "scale", "decimal_return_scale", "asdecimal"),
+    *("timezone", "fields", "as_uuid", "none_as_null", "astext_type", "as_tuple", "dimensions", "zero_indexes"),
+    *("name", "create_constraint", "create_type", "default", "constraint_name", "not_null", "check", "text_type"),
+    *("schema", "metadata"),
+}
+"""The constructor options that tests/orm/test_type_options.py covers. Any other must have its default value."""
+
+
+@cache
+def _find_other_defaults(kind: type) -> dict[str, object]:
+    options = (option for base in kind.__mro__ for option in inspect.signature(base.__init__).parameters.values())  # type: ignore[misc]
+    defaults = {option.name: option.default for option in options if option.default is not option.empty}
+    return {name: default for name, default in defaults.items() if name not in _OPTIONS and name[0] != "_"}
 
 
 def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
@@ -31,6 +47,8 @@ def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
     if issubclass(type(actual), sa.TypeDecorator):
         return all(_TYPE_HOOKS.isdisjoint(vars(base)) for base in classes) and has_fast_type(actual.impl_instance)
     if not type(actual).__module__.startswith("sqlalchemy."):
+        return False
+    if any(vars(actual).get(name, usual) != usual for name, usual in _find_other_defaults(actual.__class__).items()):
         return False
     if issubclass(type(actual), (sa.ARRAY, pg.DOMAIN)):
         return has_fast_type(getattr(actual, "item_type", None) or actual.data_type)

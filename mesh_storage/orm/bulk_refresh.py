@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from sqlalchemy import inspect, select, tuple_
+from sqlalchemy import bindparam, inspect, select, tuple_
 from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
 from sqlalchemy.orm.attributes import set_committed_value
 
@@ -44,9 +44,9 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     # ORM query, so objects with such listeners are reloaded through the session.
     has_listeners = bool(events_of(mapper.class_manager).refresh) and bool(names)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
-    is_wanted = (
-        key[0].in_([identity[0] for identity in by_identity]) if len(key) == 1 else tuple_(*key).in_(by_identity)
-    )
+    compared = key[0] if len(key) == 1 else tuple_(*key)
+    wanted = [identity[0] if len(key) == 1 else identity for identity in by_identity]
+    is_wanted = compared.in_(bindparam(None, wanted, type_=compared.type, expanding=True))
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
     refreshed: list[Any] = []
     has_unmatched_rows = False

@@ -181,7 +181,7 @@ class ColumnCodec:
             return jsonb.dumps(value.obj, self.field)
         validation.numeric_size(self.field, value)
         if isinstance(kind, sa.Uuid):
-            return str(UUID(str(value)))
+            return str(UUID(str(value))) if kind.native_uuid else value
         if isinstance(kind, sa.Enum) and value not in kind.enums:
             reason = f"must be one of {', '.join(kind.enums)}"
         elif isinstance(kind, sa.Date) and isinstance(value, datetime):
@@ -255,8 +255,11 @@ def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
     """
     stored = stored_type(kind)
     if isinstance(stored, sa.ARRAY):
-        item: TypeEngine[Any] = stored.item_type  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-        return sa.ARRAY(sa.Text) if getattr(item, "length", None) and not isinstance(item, sa.Enum) else kind  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+        item = stored_type(stored.item_type)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+        if isinstance(item, pg.BIT):
+            return sa.ARRAY(pg.BIT(varying=True))
+        is_limited = isinstance(item, sa.CHAR) or (isinstance(item, sa.String) and item.length)
+        return sa.ARRAY(sa.Text) if is_limited and not isinstance(item, sa.Enum) else kind
     return pg.BIT(varying=True) if isinstance(stored, pg.BIT) else kind
 
 
