@@ -45,9 +45,11 @@ class EmbeddedServer:
     """
 
     def __init__(self, control: socket.socket, sockets: Path) -> None:
+        control.setblocking(False)
         self._control = control
         self._sockets = sockets
         self._process = os.getpid()
+        self._status = supervisor.READY
 
     @classmethod
     def open(cls, path: Path | None = None, *, version: str = "18", create: bool = True) -> EmbeddedServer:
@@ -113,6 +115,13 @@ class EmbeddedServer:
             "client_encoding": "UTF8",
         }
 
+    def read_failure(self) -> str | None:
+        """Return the reason why the server does not restart, if the supervisor has reported one. This never blocks."""
+        with suppress(OSError):
+            while lines := self._control.recv(65536).splitlines():
+                self._status = lines[-1].decode(errors="replace")
+        return None if self._status == supervisor.READY else f"the bundled PostgreSQL does not start: {self._status}"
+
     def close(self) -> None:
         """Release the server. If no other process is using the server, wait until it has stopped."""
         with self._control, suppress(OSError):  # An `OSError` means that the supervisor has already exited.
@@ -130,6 +139,7 @@ class EmbeddedServer:
                 raise ConnectionError(f"the supervisor of the bundled PostgreSQL does not respond in {self._sockets}")
             time.sleep(0.05)  # The supervisor may be recreating the socket.
         self._control.close()
+        control.setblocking(False)
         self._control = control
         self._process = os.getpid()
 

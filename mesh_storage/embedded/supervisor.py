@@ -3,8 +3,8 @@
 server.py starts this file as a script, so it uses only the standard library. Each client process keeps a connection to
 the supervisor's control socket. That connection closes when the client exits, even if the client is killed. The
 supervisor sends each client one line: `ready`, or the reason why the server did not start. When the last connection
-closes, the server is stopped. If the server crashes while it has clients, it is restarted and recovers. If a temporary
-file cleaner deletes the sockets, they are recreated.
+closes, the server is stopped. If the server crashes while it has clients, it is restarted until it recovers, and each
+change of status is sent as another line. If a temporary file cleaner deletes the sockets, they are recreated.
 
 Earlier releases may share a server with this release, either as clients or by running the supervisor. The following
 must therefore not change: the `lock` file that the supervisor holds, the `control` file that contains the control
@@ -36,6 +36,9 @@ READY = "ready"
 PORT = 5432
 _SOCKET = f".s.PGSQL.{PORT}"
 _STARTS_IN_A_ROW = 10
+_RETRY_INTERVAL_S = 1.0
+_MIN_FREE_BYTES = 16 << 20
+"""The size of a WAL segment."""
 _END_TIMEOUT_S = 60.0
 """The time, in seconds, to wait for a server's processes to exit. The server's shared memory stays in use until all of
 its processes have exited."""
@@ -83,7 +86,8 @@ class Clients:
     def __init__(self, is_running: Callable[[], bool]) -> None:
         self._is_running = is_running
         self._listener: socket.socket | None = None
-        self._connected: set[socket.socket] = set()
+        self._connected: dict[socket.socket, str] = {}
+        """The latest status that each client has been sent."""
         self._last: socket.socket | None = None
         self._answer = ""
         self._first_due = 0.0
@@ -102,7 +106,7 @@ class Clients:
         If the status is empty, new clients wait until a non-empty status is set.
         """
         self._answer = " ".join(answer.splitlines())
-        self._first_due = time.monotonic() + _FIRST_USER_TIMEOUT_S
+        self._first_due = self._first_due or time.monotonic() + _FIRST_USER_TIMEOUT_S
         for user in self._connected:
             self._send_response(user)
 
@@ -129,10 +133,11 @@ class Clients:
                     # The client that disconnected last is waiting for the server to stop. Close that client's
                     # connection, because the server now keeps running for the new client.
                     self._last.close()
-                self._connected.add(user)
+                user.setblocking(False)  # A client may never read the lines after the first.
+                self._connected[user] = ""
                 self._send_response(user)
             else:  # Clients send no data, so a readable connection means that the client has disconnected.
-                self._connected.remove(connection)
+                del self._connected[connection]
                 if self._connected:
                     connection.close()
                 else:
@@ -147,9 +152,10 @@ class Clients:
 
     def _send_response(self, user: socket.socket) -> None:
         # Check that the server is still running before reporting that it is ready.
-        if self._answer and (self._answer != READY or self._is_running()):
+        if self._answer not in ("", self._connected[user]) and (self._answer != READY or self._is_running()):
             with suppress(OSError):
                 user.sendall(f"{self._answer}\n".encode())
+                self._connected[user] = self._answer
 
 
 class Supervisor:
@@ -169,16 +175,22 @@ class Supervisor:
 
     def run(self) -> None:
         """Run the server until the last client has disconnected."""
-        try:
-            self._create()
-            self._start()
-            while self._users.serve(0.2):
-                if self._was_cut_off() or not self._is_running():
-                    self._start()
-        except OSError as error:
-            self._users.tell(str(error))
-            while self._users.serve(1):
-                pass
+        attempts = _STARTS_IN_A_ROW
+        while True:
+            try:
+                self._create()
+                self._start(attempts)
+                while self._users.serve(0.2):
+                    if self._was_cut_off() or not self._is_running():
+                        self._start(_STARTS_IN_A_ROW)
+            except OSError as error:
+                self._users.tell(str(error))
+            else:
+                return
+            self._users.tell("")  # A new client gets the result of a new attempt.
+            attempts = 1
+            if not self._users.serve(_RETRY_INTERVAL_S):
+                return
 
     def stop(self) -> None:
         """Stop the server and remove temporary files."""
@@ -240,14 +252,14 @@ class Supervisor:
             raise ChildProcessError(f"initdb failed: {errors.decode(errors='replace').strip()[-2000:]}")
         unfinished.replace(self._data)
 
-    def _start(self) -> None:
+    def _start(self, attempts: int) -> None:
         """Start or restart the server, and notify the clients when it is ready.
 
         A persistent server keeps starting even if all clients disconnect, because an interrupted crash recovery would
         have to start over the next time.
         """
         self._users.tell("")
-        for attempt in range(1, _STARTS_IN_A_ROW + 1):
+        for attempt in range(1, attempts + 1):
             if self._server is not None:
                 self._server.send_signal(signal.SIGINT)
             while self._is_running():
@@ -260,7 +272,8 @@ class Supervisor:
                 self._users.tell(READY)
                 return
             time.sleep(min(0.1 * attempt, 0.5))
-        raise ChildProcessError(f"the server exits immediately after its start; see {self._home / 'server.log'}")
+        log = self._home / "server.log"
+        raise ChildProcessError(f"the server exits immediately after its start ({_read_reason(log)}); see {log}")
 
     def _is_running(self) -> bool:
         return self._server is not None and self._server.poll() is None
@@ -302,6 +315,18 @@ class Supervisor:
         path.mkdir(mode=0o700)
         if self._account:
             os.chown(path, *self._account)
+
+
+def _read_reason(log: Path) -> str:
+    """Return the server's last fatal error, without the parts of its line that change at each attempt."""
+    if shutil.disk_usage(log).free < _MIN_FREE_BYTES:  # The server may have been unable to log its error.
+        return "No space left on device"
+    with log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - 4096))
+        text = file.read().decode(errors="replace")
+    # A client that connects during the start is refused with "the database system is starting up".
+    reasons: list[str] = re.findall(r"(?:FATAL:  |PANIC:  |postgres: )(?!the database system is)(.*)", text)
+    return reasons[-1] if reasons else "it logged no reason"
 
 
 def _end_earlier_server(data: Path, lock: int) -> None:

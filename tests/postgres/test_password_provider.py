@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -16,7 +17,16 @@ from alembic import command
 from pydantic import SecretStr
 from sqlalchemy import text
 
-from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, UnavailableError, backup, schema
+from mesh_storage import (
+    ConfigurationError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    Settings,
+    UnavailableError,
+    backup,
+    schema,
+)
 from mesh_storage.aio import AsyncMeshStorage
 from tests.schema.alembic_environment import Environment
 from tests.support.postgres_servers import execute, new_replication
@@ -234,3 +244,51 @@ def test_rejected_password_is_retryable_and_in_no_stack_frame(opens, account):
 def test_unusable_provider_is_rejected(provider, advice):
     with pytest.raises(ConfigurationError, match=f"'password_provider'.*{advice}"):
         Settings(password_provider=provider)
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_calls_share_an_open_connection_while_the_provider_fails(opens, account, hangs):
+    works = threading.Event()
+    works.set()
+
+    def provider():
+        if not works.wait(None if hangs else 0):
+            raise OSError
+        return account.token
+
+    def read(_):
+        with storage.begin() as uow:
+            return uow.nodes.count()
+
+    with opens(account.url, password_provider=provider, pool_size=4, connect_timeout=600) as storage:
+        read(0)
+        works.clear()
+        try:
+            with ThreadPoolExecutor(8) as threads:
+                assert list(threads.map(read, range(200), timeout=60)) == [0] * 200
+        finally:
+            works.set()
+        with storage.begin(), storage.begin(), storage.begin(), storage.begin() as fourth:
+            assert fourth.nodes.count() == 0
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_failing_provider_is_not_called_for_each_request(opens, account, hangs):
+    works = threading.Event()
+    works.set()
+    calls = []
+
+    def provider():
+        calls.append(None)
+        if not works.wait(None if hangs else 0):
+            raise OSError
+        return account.token
+
+    with opens(account.url, password_provider=provider) as storage:
+        works.clear()
+        for _ in range(100):
+            with pytest.raises(MeshStorageError), storage.begin(timeout=0.1):
+                pass
+        works.set()
+        assert len(calls) < 20
+        assert storage.with_options(within=30).nodes.count() == 0

@@ -1,4 +1,4 @@
-"""Shrink a pool while its server refuses further connections."""
+"""Shrink a pool while its server refuses further connections, or its password provider fails."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from mesh_storage.aio.concurrency import start, wait_for_event
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.errors import MeshStorageError
+from mesh_storage.errors import TOO_MANY_CONNECTIONS, MeshStorageError
 from mesh_storage.util.clock import now
 
 _INTERVAL_S = 0.25
@@ -56,7 +56,8 @@ class AsyncConnectionLimit:
             if now() - self._grown_at > _INTERVAL_S / 2:  # Simultaneous refusals count as one.
                 self._grown_at = now()
                 self.grow()
-                await self._discard_spare()
+                if refusal.sqlstate == TOO_MANY_CONNECTIONS:
+                    await self._discard_spare()
             if self.refusal is not refusal:
                 return
         self.refusal = None

@@ -35,6 +35,7 @@ from mesh_storage.aio.concurrency import (
     running_loop,
     shielded_result,
     start,
+    wait_at_most,
 )
 from mesh_storage.aio.postgres.commit_poller import AsyncCommitPoller
 from mesh_storage.aio.postgres.connection import AsyncServerConnection
@@ -46,7 +47,7 @@ from mesh_storage.aio.postgres.transaction_setup import Pooler
 from mesh_storage.aio.postgres.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.errors import TOO_MANY_CONNECTIONS, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.orm.session_class import SessionFactory
-from mesh_storage.postgres.connect import session_settings
+from mesh_storage.postgres.connect import passwords, session_settings
 from mesh_storage.postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage.postgres.connect.engine_options import connect_before
 from mesh_storage.postgres.connect.target import Server
@@ -62,6 +63,8 @@ from mesh_storage.util.clock import now
 from mesh_storage.util.fork_safety import Process, keep_for_parent, renew_after_fork, renew_pools
 
 _MAX_PROBE_CONNECTIONS = 64
+_PROVIDER_WAIT_S = 0.25
+"""How long a caller waits for the password provider, if it could wait for an open connection instead."""
 
 
 class AsyncPool:
@@ -132,7 +135,10 @@ class AsyncPool:
 
     def timeout_error(self, timeout: float | None) -> MeshStorageError:
         """Return the error for a call that got no connection within `pool_timeout`, or within its own timeout."""
-        return exhausted(self.size, self.timeout, timeout, self._limit.refusal if self.in_use < self.size else None)
+        refusal = self._limit.refusal if self.in_use < self.size else None
+        error = exhausted(self.size, self.timeout, timeout, refusal)
+        error.__cause__ = refusal and refusal.__cause__
+        return error
 
     def check_caller(self) -> None:
         """Reset the process's pools after a fork that bypassed Python's hooks, and reject a foreign event loop."""
@@ -191,9 +197,14 @@ class AsyncPool:
                     waiting_since = waiting_since or now()
                     connecting = start(self._semaphore, self._connect, until or deadline)
                     try:
-                        connection = await shielded_result(connecting)
+                        if has_slot and await self._is_provider_slow(connecting, until or deadline):
+                            start(self._semaphore, self._add_when_open, connecting)
+                            connecting, has_slot = None, False
+                            self._note_refusal(UnavailableError(passwords.TOO_SLOW), 0)
+                        else:
+                            connection = await shielded_result(connecting)
                     except UnavailableError as error:
-                        if error.sqlstate != TOO_MANY_CONNECTIONS:
+                        if error.sqlstate != TOO_MANY_CONNECTIONS and not (has_slot and self._can_avoid_provider()):
                             raise
                         slots = int(has_slot)
                         has_slot = False
@@ -302,6 +313,27 @@ class AsyncPool:
         platforms.check_event_loop(running_loop())
         self._loop = running_loop()
 
+    def _can_avoid_provider(self) -> bool:
+        """Return whether the password provider holds up new connections, while the pool has open ones."""
+        source: passwords.PasswordSource | None = self._connect_arguments.get(passwords.SOURCE)
+        return source is not None and source.is_stalled and bool(self._lent or self._idle)
+
+    async def _is_provider_slow(self, connecting: Any, deadline: float | None) -> bool:
+        if passwords.SOURCE not in self._connect_arguments:
+            return False
+        await wait_at_most(connecting, min(_PROVIDER_WAIT_S, ((deadline or math.inf) - now()) / 2))
+        return not connecting.done() and self._can_avoid_provider()
+
+    async def _add_when_open(self, connecting: Any) -> None:
+        """Take over a connection attempt and its pool slot from a caller."""
+        try:
+            with suppress(Exception):  # The next attempt reports a lasting error.
+                self._idle.append(await shielded_result(connecting))
+        finally:
+            self._semaphore.release()
+        if self.closed:
+            await self._discard_idle()
+
     def _note_refusal(self, refusal: MeshStorageError, slots: int) -> None:
         self._limit.note_refusal(refusal, slots + self._semaphore.acquire_free(keep=len(self._idle)))
         if self._main is not None:
@@ -361,6 +393,8 @@ class AsyncPool:
                 connection.events.needs_checkout = False
         except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
             failure, cause = unreachable(error, deadline, self._limit.refusal)
+            if self.server.embedded is not None and (reason := self.server.embedded.read_failure()):
+                failure.args = (reason,)
         else:
             self._limit.grow()
             if self.observer is not None:

@@ -27,7 +27,7 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 from psycopg.pq.abc import PGconn
 
-from mesh_storage.errors import UnavailableError, is_connection_limit
+from mesh_storage.errors import is_connection_limit
 from mesh_storage.postgres.connect import libpq_env, passwords
 from mesh_storage.postgres.connect.conninfo import PER_HOST, split_hosts
 from mesh_storage.util import clock, platforms
@@ -204,15 +204,10 @@ class _Race:
         if source is None:
             return place
         if (key := tuple(source.arguments_for(place).values())) not in self._passwords:
-            fetching = in_thread(partial(source.fetch, place), "mesh_storage password")
+            start = partial(in_thread, partial(source.fetch, place), "mesh_storage password")
             remaining = max(0.0, self._end - clock.now())
-            try:  # Give up before the caller does, which would blame the server.
-                self._passwords[key] = fetching.result(remaining - min(_CHECK_INTERVAL_S, remaining / 10))
-            except TimeoutError:
-                raise UnavailableError(
-                    "password_provider did not return within connect_timeout or the call's timeout; let it cache the "
-                    "password, or raise the limit"
-                ) from None
+            # Give up before the caller does, which would blame the server.
+            self._passwords[key] = source.backoffs[key].call(start, remaining - min(_CHECK_INTERVAL_S, remaining / 10))
         return {**place, "password": self._passwords[key]}
 
     def _look_up(self, place: dict[str, Any], seconds: float) -> None:
