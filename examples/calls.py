@@ -89,6 +89,7 @@ def nodes(uow: UnitOfWork) -> None:
     uow.nodes.update_many(Node.port == 9443, values={Node.port: Node.port + 1})
     assert uow.nodes.fallback_reasons == ()
     uow.nodes.delete(node.id)
+    uow.nodes.decommission([node.id])
     uow.nodes.delete_many(Node.name.in_(["gw-9", "gw-10"]))
 
 
@@ -336,7 +337,7 @@ def coordination(storage: MeshStorage) -> None:
 def operations(storage: MeshStorage) -> None:
     """Demonstrate health checks, maintenance, backup and restore."""
     assert storage.health().ok
-    storage.maintain(messages_older_than=7 * 86400)
+    storage.maintain(messages_older_than=7 * 86400, results_older_than=86400)
     storage.backup("monday", tables=["devices"])
     backup.verify("monday")
     storage.restore("monday", overwrite=True)

@@ -71,7 +71,11 @@ def workers(storage: AsyncMeshStorage, config: AsyncMirror) -> list[Coroutine[An
     return [
         *(storage.consume(QUEUE, carry, lease=_HANDOVER, max_attempts=_MOST_ATTEMPTS) for _ in range(_WORKERS)),
         watch_heartbeats(storage, config),
-        storage.every("maintain", _MAINTAIN_EVERY_S, lambda _: storage.maintain(messages_older_than=_RETENTION)),
+        storage.every(
+            "maintain",
+            _MAINTAIN_EVERY_S,
+            lambda _: storage.maintain(messages_older_than=_RETENTION, results_older_than=_RETENTION),
+        ),
     ]
 
 

@@ -26,6 +26,8 @@ Ts = TypeVarTuple("Ts")
 _TICK_S = 0.01
 
 running_loop = asyncio.get_running_loop
+current_owner: Callable[[], object] = asyncio.current_task
+"""Returns the identity of the running task."""
 current_caller: Callable[[], object] = object
 """Returns a new identity for each call, because nothing can make a second call in the middle of a task's call."""
 

@@ -14,7 +14,9 @@ from mesh_storage.retention_sql import Maintained
 Begin = Callable[[], AsyncUnitOfWorkContext]
 
 
-async def run_maintenance(begin: Begin, changes_age: timedelta, messages_age: timedelta | None) -> Maintained:
+async def run_maintenance(
+    begin: Begin, changes_age: timedelta, messages_age: timedelta | None, results_age: timedelta | None
+) -> Maintained:
     """Delete all outdated rows. A pass ends at its first partial step, so steady traffic cannot starve the next one."""
     total = await _remove_outdated(begin, changes_age)
     if total.expired:  # These deletions are changes too.
@@ -25,7 +27,7 @@ async def run_maintenance(begin: Begin, changes_age: timedelta, messages_age: ti
             has_more = await uow.maintenance.remove_compacted()
             has_more |= await uow.maintenance.remove_orphaned_results()
     total += await _remove_deliveries(begin)  # This comes first, because a delivery keeps its message.
-    return total if messages_age is None else total + await _remove_messages(begin, messages_age)
+    return total if messages_age is None else total + await _remove_messages(begin, messages_age, results_age)
 
 
 async def _remove_outdated(begin: Begin, changes_age: timedelta) -> Maintained:
@@ -52,13 +54,13 @@ async def _remove_deliveries(begin: Begin) -> Maintained:
     return Maintained(expired=total)
 
 
-async def _remove_messages(begin: Begin, older_than: timedelta) -> Maintained:
+async def _remove_messages(begin: Begin, older_than: timedelta, results_age: timedelta | None) -> Maintained:
     async with begin() as uow:
         before = await uow.maintenance.fetch_cutoff(older_than)
     total = 0
     after: MessagePosition | None = FIRST
     while after is not None:
         async with begin() as uow:
-            deleted, _, after = await uow.maintenance.remove_messages(before, after, retention_sql.STEP)
+            deleted, _, after = await uow.maintenance.remove_messages(before, after, retention_sql.STEP, results_age)
         total += deleted
     return Maintained(messages=total)

@@ -328,7 +328,11 @@ class AsyncMeshStorage(AsyncStorageView):
         return await self._replicas.position()
 
     async def maintain(
-        self, *, changes_older_than: Duration = CHANGES_KEPT, messages_older_than: Duration | None = None
+        self,
+        *,
+        changes_older_than: Duration = CHANGES_KEPT,
+        messages_older_than: Duration | None = None,
+        results_older_than: Duration | None = None,
     ) -> Maintained:
         """Delete expired rows and rows past their retention period in short transactions, and return the counts.
 
@@ -337,17 +341,20 @@ class AsyncMeshStorage(AsyncStorageView):
         Args:
             changes_older_than: How long to retain change log entries for watchers.
             messages_older_than: Delete messages whose timestamp is older than this. If None, no messages are deleted.
+            results_older_than: Keep an old message, with all its results, until each result is older than this. If
+                None, results are deleted with their message however recent they are.
 
         Raises:
             InvalidInputError: A duration is not between 0 and 100 years.
         """
         changes_age = check_duration("changes_older_than", changes_older_than, CENTURY_S, shortest=0)
-        messages_age = None
-        if messages_older_than is not None:
-            messages_age = check_duration("messages_older_than", messages_older_than, CENTURY_S, shortest=0)
+        messages_age, results_age = (
+            None if age is None else check_duration(name, age, CENTURY_S, shortest=0)
+            for name, age in (("messages_older_than", messages_older_than), ("results_older_than", results_older_than))
+        )
         options = TransactionOptions(autocommit=True)
         return await run_maintenance(
-            lambda: AsyncUnitOfWorkContext(self, self._pool, options), changes_age, messages_age
+            lambda: AsyncUnitOfWorkContext(self, self._pool, options), changes_age, messages_age, results_age
         )
 
     def lease(self, name: str, holder: bytes, *, ttl: Duration, wait: Duration | None = None) -> AsyncLease:
@@ -716,6 +723,7 @@ class AsyncMeshStorage(AsyncStorageView):
             options = TransactionOptions(read_only, isolation, durability, seconds, position, fence=fence)
             options.check()
         context = AsyncUnitOfWorkContext(self, self._pool, options, commits)
+        context.is_callers = not read_only
         if replica is not False or after is not None or max_lag is not None:
             context.reader = AsyncReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
         return context

@@ -170,6 +170,8 @@ class AsyncUnitOfWork:
         """
         try:
             transaction = self._transaction
+            if transaction.warn_at_commit is not None:
+                transaction.warn_at_commit()
             await (transaction.commit() if transaction.checkout.options.fence is None else self._commit_fenced())
         except BaseException as error:
             if self._telemetry is not None:

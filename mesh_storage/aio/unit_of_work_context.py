@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
 from typing import NoReturn
 
+from mesh_storage.aio.concurrency import current_owner
 from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
@@ -17,9 +19,13 @@ from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
+from mesh_storage.util.call_sites import find_call_site, is_first_report
 from mesh_storage.util.clock import now
 
 logger = logging.getLogger("mesh_storage")
+
+CALLERS_UNIT: ContextVar[AsyncUnitOfWorkContext | None] = ContextVar("mesh_storage unit of work", default=None)
+"""The outermost writable unit of work that the application has open. Tasks and threads may inherit it."""
 
 
 class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
@@ -33,6 +39,10 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     """The consumer's handler, if this unit of work belongs to `consume`."""
     call: object = None
     """The direct call that this unit of work runs, if any."""
+    is_callers = False
+    """Whether the application opened this unit of work, and may write in it."""
+    owner: object = None
+    """The task or thread that made this the value of `CALLERS_UNIT`, until the block ends."""
     is_observed = True
     """Whether this unit of work starts its own span, if telemetry is enabled."""
 
@@ -64,6 +74,12 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 telemetry.end(error)
             raise
         self._uow = AsyncUnitOfWork(self.transaction, telemetry)
+        if self.is_callers or self.handler is not None:
+            outer = CALLERS_UNIT.get()
+            owner = current_owner()
+            if outer is None or outer.owner != owner:
+                self.owner = owner
+                CALLERS_UNIT.set(self)
         return self._uow
 
     async def __aexit__(
@@ -71,11 +87,14 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     ) -> None:
         transaction = self.transaction
         telemetry = self._telemetry
+        if self.owner is not None:
+            self.owner = None
+            CALLERS_UNIT.set(None)  # `reset` would fail, because FastAPI ends a dependency in another context.
         try:
             try:
                 if error is None and self._commits:
                     await self._uow.commit()
-                elif error is not None or transaction.session is not None:
+                elif error is not None or transaction.session is not None or transaction.connection.has_written:
                     await self._leave_uncommitted(error)
             finally:
                 self._is_open = False
@@ -101,6 +120,32 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         if self._telemetry is not None:
             self._telemetry.note_commit(error)
 
+    def note_direct_write(self, pool: AsyncPool) -> None:
+        """Warn if the owner of this unit of work bypasses it. If it may only be reading, wait for a commit."""
+        if pool is not self._pool or self.owner != current_owner():
+            return
+        site = find_call_site()
+
+        def warn() -> None:
+            if is_first_report("direct_write", site):
+                logger.warning(
+                    "the direct call at %s commits on its own connection, although a unit of work is open. It is not "
+                    "rolled back with that unit of work, and may wait for its locks. Call the repository of `uow` "
+                    "instead of `storage`, or move the call out of the block",
+                    site,
+                    extra={"event": "direct_write", "called_at": site},
+                )
+
+        if self._has_changes() or (self.is_callers and self._commits):
+            warn()
+        elif self.is_callers:
+            self.transaction.warn_at_commit = warn
+
+    def _has_changes(self) -> bool:
+        session = self.transaction.session
+        is_pending = session is not None and bool(session.new or session.deleted or session.dirty)
+        return is_pending or self.transaction.connection.has_written
+
     async def _leave_uncommitted(self, error: BaseException | None) -> None:
         transaction = self.transaction
         if error is None and transaction.session is not None and transaction.session.awaits_commit:
@@ -109,6 +154,14 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 "use begin()",
                 extra={"event": "rollback"},
             )
+        elif error is None and self._has_changes() and transaction.checkout.failure is None:
+            if is_first_report("uncommitted", site := find_call_site()):
+                logger.warning(
+                    "the unit of work at %s wrote but was not committed, so it was rolled back. Call uow.commit() or "
+                    "use storage.begin(), or call uow.rollback() if this is intended",
+                    site,
+                    extra={"event": "uncommitted", "called_at": site},
+                )
         elif isinstance(error, DRIVER_ERRORS):  # These errors come from the caller's use of the session.
             raise await transaction.note_failure(error) from error
         # The block was interrupted by task cancellation or KeyboardInterrupt.

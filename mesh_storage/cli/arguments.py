@@ -109,6 +109,12 @@ def parser(*, directories: object = None, files: object = None) -> argparse.Argu
         metavar="SECONDS",
         help="delete messages older than SECONDS (default: keep all messages)",
     )
+    maintain.add_argument(
+        "--results-older-than",
+        type=_seconds,
+        metavar="SECONDS",
+        help="keep an old message until all its results are older than SECONDS (default: do not wait for them)",
+    )
     verify_log = add(
         "verify-log", "check that each Raft log has no gaps, no decreasing terms and no missing committed entries"
     )

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from datetime import timedelta
 from typing import NoReturn
 
 from mesh_storage import backup, schema
@@ -108,7 +107,7 @@ def _health(_options: argparse.Namespace, server: Server) -> Answer:
         schema.check(health.revision, health.oldest_release)
         if health.silent_workers:
             raise UnavailableError(f"Citus workers are not responding: {', '.join(health.silent_workers)}")
-        if health.broken or health.changed_collations:
+        if health.broken or health.changed_collations or health.hidden_tables:
             raise ConfigurationError("; ".join(health.advice))
         if not health.ok:
             raise ConfigurationError(missing_text)
@@ -212,7 +211,6 @@ def _maintain(options: argparse.Namespace, server: Server) -> Answer:
 
     When repeating, log transient errors and timeouts and continue.
     """
-    messages = None if options.messages_older_than is None else timedelta(seconds=options.messages_older_than)
     with _storage(server) as storage:
         is_role_checked = False
         while True:
@@ -221,7 +219,9 @@ def _maintain(options: argparse.Namespace, server: Server) -> Answer:
                     _warn_of_hidden_rows(storage)
                     is_role_checked = True
                 removed = storage.maintain(
-                    changes_older_than=timedelta(seconds=options.changes_older_than), messages_older_than=messages
+                    changes_older_than=options.changes_older_than,
+                    messages_older_than=options.messages_older_than,
+                    results_older_than=options.results_older_than,
                 )
             except MeshStorageError as error:
                 if options.every is None or not (error.retryable or isinstance(error, StorageTimeoutError)):

@@ -46,7 +46,7 @@ def add_data_commands(add: AddCommand, parents: list[Parser], files: object) -> 
         )
 
     _meshes(group("meshes", "list, add, change and delete meshes"))
-    _nodes(group("nodes", "list, show, add, change, label and delete nodes, and find lost nodes"))
+    _nodes(group("nodes", "list, show, add, change, label, delete and decommission nodes, and find lost nodes"))
     _routes(group("routes", "list, add, change and delete the routes between nodes"))
     _config(group("config", "list, show, change and delete the runtime settings of the mesh"))
     _queue(group("queue", "send, show and cancel messages, and list and redrive dead letters"))
@@ -113,9 +113,10 @@ def _nodes(add: AddCommand) -> None:
     show = add("show", "show a node with its state, routes and backlog")
     new = add("add", "add a node")
     change = add("set", "change a node")
-    delete = add("delete", "delete a node with its routes")
+    delete = add("delete", "delete a node with its routes, but keep its state and deliveries")
+    decommission = add("decommission", "delete a node with its routes, state, routing entries and deliveries")
     label = add("label", "set and remove labels of a node")
-    for command in (show, new, change, label, delete):
+    for command in (show, new, change, label, delete, decommission):
         command.add_argument("name", metavar="NAME", help=f"name{'' if command is new else ' or id'} of the node")
         text = "mesh to add the node to" if command is new else "mesh of the node, if its name is ambiguous"
         command.add_argument("--mesh", metavar="NAME", help=text)
@@ -126,6 +127,7 @@ def _nodes(add: AddCommand) -> None:
     for command in (new, change):
         _options(command, NODE_OPTIONS)
     _yes(delete)
+    _yes(decommission)
 
 
 def _routes(add: AddCommand) -> None:

@@ -269,9 +269,9 @@ class ModelInfo(Generic[M]):
         )
 
     def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
-        """Return a statement that counts, tests for or deletes the rows that match the criteria.
+        """Return a statement that counts, tests for, lists or deletes the rows that match the criteria.
 
-        `purpose` is `count`, `exists`, `delete` or `delete_returning`.
+        `purpose` is `count`, `exists`, `keys`, `delete` or `delete_returning`.
         """
         expressions = Expressions(criteria)
 
@@ -284,6 +284,8 @@ class ModelInfo(Generic[M]):
                     delete, expressions.form, returns_keys=purpose == "delete_returning", by_index=by_index
                 )
             rows = self.selected.where(*conditions)
+            if purpose == "keys":
+                return self.query(rows.with_only_columns(*self.mapper.primary_key), expressions.form, by_index=by_index)
             if purpose == "exists":
                 return self.query(
                     rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form, by_index=by_index
@@ -296,7 +298,8 @@ class ModelInfo(Generic[M]):
         """Return a criterion that matches any of the given primary keys, sent as one array per column if possible."""
         attributes = self.key_attributes
         if not self.checked_columns.issuperset(self.keys):
-            return sa.tuple_(*attributes).in_(keys)
+            key = sa.tuple_(*attributes)  # Without its type, SQLAlchemy would guess the types from the values.
+            return key.in_(sa.bindparam(None, keys, type_=key.type, expanding=True))
         columns = [
             list(map(values.send, parts)) for values, parts in zip(self._keys, zip(*keys, strict=True), strict=True)
         ]

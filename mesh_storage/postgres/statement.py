@@ -40,6 +40,7 @@ _WRITES = re.compile(r""""[^"]*"|'[^']*'|\b(INSERT INTO|UPDATE|DELETE FROM|FOR S
 Quoted text, such as the name of an application table, is skipped.
 """
 _WRITTEN = re.compile(r"\b(INSERT INTO|UPDATE|DELETE FROM)\s+(\w+)")
+_CHANGES = re.compile(rb"\b(?:INSERT INTO|DELETE FROM|(?<!FOR )(?<!KEY )UPDATE) ")
 _SEARCHES = re.compile(rf"\b(?:FROM|JOIN|UPDATE)\s+(?:{'|'.join(TABLES)})\b")
 
 
@@ -108,6 +109,11 @@ class Statement:
     def writes(self) -> bool:
         """Whether the statement writes or takes locks."""
         return any(_WRITES.findall(self._text))
+
+    @cached_property
+    def changes_rows(self) -> bool:
+        """Whether the statement writes, and does not merely take locks."""
+        return self.writes and bool(_CHANGES.search(self.sql))
 
     @cached_property
     def by_index(self) -> bool | None:

@@ -30,6 +30,9 @@ def current_caller() -> object:
     return threading.get_ident()
 
 
+current_owner = current_caller
+
+
 def running_loop() -> object:
     """Return None, because a sync storage is not bound to an event loop."""
     return None

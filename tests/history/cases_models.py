@@ -140,6 +140,7 @@ CASES = [
     Case("routes.for_node in", lambda repo, rows: repo.for_node(rows.id("node"), direction="in"), 2),
     Case("routes.for_node both", lambda repo, rows: repo.for_node(rows.id("node"), direction="both"), 2),
     Case("meshes.set_join_key", lambda repo, rows: repo.set_join_key(rows.id("mesh"), None)),
+    Case("nodes.decommission", lambda repo, rows: repo.decommission(rows.ids("node")), 6 * ITEMS),
     Case("nodes.label", lambda repo, rows: repo.label(rows.id("node"), {"rack": "7"})),
     *list_writes("meshes", "mesh", Mesh, make_mesh, written=1, deleted=3 * ITEMS),
     *list_writes("nodes", "node", Node, make_node, written=2, deleted=4),

@@ -93,3 +93,15 @@ def test_purge_deletes_the_oldest_messages_wherever_a_step_ends(storage, raw, mo
         assert raw.execute("SELECT count(*) FROM mesh_outcomes").fetchone() == (sum(filter(None, left.values())),)
         if not oldest:
             break
+
+
+def test_young_results_keep_their_messages_and_statements_stay_bounded(storage, raw, monkeypatch):
+    monkeypatch.setattr(retention_sql, "STEP", STEP)
+    for number in range(12):
+        broadcast(storage, number, 2 * STEP, timestamp=number)
+    raw.execute("UPDATE mesh_outcomes SET settled_at = '2001-01-01' WHERE receiver <> 'node-99' OR message_id = 'm-7'")
+    raw.execute("VACUUM (INDEX_CLEANUP on) mesh_outcomes")
+    removed, reads, _ = measure_statements(lambda: storage.maintain(messages_older_than=60, results_older_than=60))
+    assert (removed.messages, storage.messages.find("m-7")) == (1, None)
+    assert raw.execute("SELECT count(*) FROM mesh_outcomes").fetchone() == (22 * STEP,)
+    assert max(read["mesh_outcomes_pkey"] for read in reads) <= 6 * STEP  # All results would be 24 steps.

@@ -111,13 +111,16 @@ KEYS = {
     "routes": ROUTE,
     **dict.fromkeys(("state", "node_states", "routing_table", "runtime_config"), "a"),
 }
+# A deletion locks each table of its cascade first, unless the previous table has no rows to delete.
+DELETES = {"meshes": Cost(3, 3), "nodes": Cost(3, 3)}
+BULK_DELETES = {"meshes": Cost(4, 4), "nodes": Cost(4, 4)}
 
 
 def calls_of(name: str, key: str) -> dict[str, tuple[Work, Cost]]:
     """Return the calls that most repositories have in common."""
     return {
         f"{name}.count": (lambda uow: getattr(uow, name).count(), ONE),
-        f"{name}.delete": (lambda uow: getattr(uow, name).delete(key), ONE),
+        f"{name}.delete": (lambda uow: getattr(uow, name).delete(key), DELETES.get(name, ONE)),
         f"{name}.find": (lambda uow: getattr(uow, name).find(key), ONE),
         f"{name}.get": (lambda uow: getattr(uow, name).get(key), ONE),
         f"{name}.page": (lambda uow: getattr(uow, name).page(), ONE),
@@ -147,7 +150,7 @@ def puts_of(make: Callable[[int], Any], name: str) -> dict[str, tuple[Work, Cost
         f"{name}.put of what differs": (lambda uow: getattr(uow, name).put(changed(1)), TWO),
         f"{name}.put of a new one": (lambda uow: getattr(uow, name).put(make(4)), TWO),
         f"{name}.put_many": (lambda uow: getattr(uow, name).put_many(map(changed, range(1, 9))), Cost(3, 3)),
-        f"{name}.delete_many": (lambda uow: getattr(uow, name).delete_many(has_key), ONE),
+        f"{name}.delete_many": (lambda uow: getattr(uow, name).delete_many(has_key), BULK_DELETES.get(name, ONE)),
     }
 
 
@@ -174,6 +177,7 @@ METHODS: dict[str, tuple[Work, Cost]] = {
     # The second statement removes the library's planner settings.
     "nodes.page of a part of a name": (lambda uow: uow.nodes.page(name_contains="-", order_by="name"), Cost(1, 2)),
     "nodes.page by last contact": (lambda uow: uow.nodes.page(order_by="last_seen"), ONE),
+    "nodes.decommission": (lambda uow: uow.nodes.decommission(NODE), Cost(8, 8)),
     "nodes.label": (lambda uow: uow.nodes.label(NODE, {"site": "ams"}), TWO),
     "nodes.update": (lambda uow: uow.nodes.update(uow.nodes.get(NODE)), TWO),
     "nodes.with_state": (lambda uow: list(uow.nodes.with_state()), ONE),

@@ -165,3 +165,12 @@ def test_restore_and_repair_create_the_hint(mesh_storage_url, raw, tmp_path):
     schema.repair(mesh_storage_url)
     is_open = "SELECT has_function_privilege('public', 'mesh_delivery_hint'::regproc, 'EXECUTE')"
     assert raw.execute(is_open).fetchone() == (False,)
+
+
+def test_receiver_name_that_many_tenants_share_is_logged_once(storage, caplog):
+    with waiting(storage, [poll(storage, f"tenant-{number}") for number in range(14)]) as polls:
+        for number in (13, 12):
+            send(storage, f"tenant-{number}")
+            assert polls[number].result(60)
+    (record,) = logged(caplog, "shared_receiver_names")
+    assert "node ids" in record["msg"]

@@ -36,6 +36,8 @@ _CROWD = 100
 """Behind this many unbatched calls, a claim would wait about as long as the next poll."""
 _RECHECKED = 10
 """The number of waiting receivers that each poll looks up again, to find rows that were restored or backdated."""
+_MANY_NAMESAKES = 10
+"""With this many tenants waiting for one name, a single message takes most of a poll's budget."""
 _WOKEN_AT_ONCE = 250
 """After waking this many receivers of a broadcast, the poller lets other calls run."""
 
@@ -69,6 +71,7 @@ class AsyncDeliveryPoller:
         self._in_flight = in_flight
         self.has_ended = False
         self._has_private_polls = False
+        self._has_shared_names = False
         self.after_fork()
         renew_after_fork(self)
 
@@ -298,6 +301,7 @@ class AsyncDeliveryPoller:
                 waiter.is_deferred = True
                 if is_new:
                     self._budget.add_urgent(waiter)
+                    self._warn_if_shared(name)
                 else:
                     self._budget.add(waiter, delay=clock.now() - scope.misled_at)
             elif scope is None or scope.table in (None, self._query.table):
@@ -305,6 +309,15 @@ class AsyncDeliveryPoller:
                 if unassigned > 0 and not waiter.is_woken:
                     unassigned -= 1 if scope is not None and scope.is_restricted else waiter.limit
                     waiter.wake()
+
+    def _warn_if_shared(self, name: str) -> None:
+        if not self._has_shared_names and len(self._waiters[name]) >= _MANY_NAMESAKES:
+            self._has_shared_names = True
+            logger.warning(
+                "deliveries are delayed, because the long polls of many tenants wait for the same receiver name, and "
+                "each must look at every message to it; use node ids as receivers instead (see docs/tenants.md)",
+                extra={"event": "shared_receiver_names"},
+            )
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""

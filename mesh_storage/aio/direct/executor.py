@@ -15,7 +15,7 @@ from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.postgres.shards import load_shard_map
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
-from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio.unit_of_work_context import CALLERS_UNIT, AsyncUnitOfWorkContext
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.postgres.connect.client_timeouts import check_open
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
@@ -83,6 +83,8 @@ class AsyncCallExecutor:
         caller = in_flight.new_caller()
         failure = None
         call: Any = work
+        if (unit := CALLERS_UNIT.get()) is not None and (mode or call.mode) is not CallMode.READ:
+            unit.note_direct_write(self.shared.pool)
         batcher = self.batcher
         batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
         options = self._options

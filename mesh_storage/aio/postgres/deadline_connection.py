@@ -71,6 +71,8 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
     """
     has_session_state = False
     """Whether a cursor may have created state that outlives the transaction, such as a setting."""
+    has_written = False
+    """Whether the unit of work has changed a row since its last commit or rollback."""
     session_writes = 0
     """The number of statements executed through cursors that wrote at least one row."""
     recorded_settings: list[tuple[Any, Params | None]] | None = None
@@ -335,6 +337,7 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         connection.search_path_changed |= _may_set_search_path(lowered, params)
         connection.has_session_state |= status.startswith(_STATEFUL) or "set_config" in lowered or "advisory" in lowered
         connection.session_writes += self.rowcount > 0 and not status.startswith("SELECT")
+        connection.has_written |= self.rowcount > 0 and status.startswith(("INSERT", "UPDATE", "DELETE", "MERGE"))
         return self
 
     async def executemany(self, query: Any, params_seq: Iterable[Params], *, returning: bool = False) -> None:
@@ -342,6 +345,7 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         await self._log(query)
         await super().executemany(query, params_seq, returning=returning)
         cast("Any", self.connection).session_writes += self.rowcount > 0
+        cast("Any", self.connection).has_written |= self.rowcount > 0
 
     async def _log(self, query: object) -> None:
         if sql_log.logger.isEnabledFor(logging.DEBUG):

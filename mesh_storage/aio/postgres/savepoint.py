@@ -28,6 +28,7 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
         await transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % len(outer)
     await transaction.perform(_create, transaction, name)
+    had_written = transaction.connection.has_written
     transaction.savepoints = (*outer, UndoLog(transaction.undo_log))
     try:
         if session is not None:
@@ -40,6 +41,7 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
     except BaseException as error:
         transaction.savepoints[-1].undo()  # Restore the objects before SQLAlchemy expires their changed attributes.
         await uninterrupted(transaction, _roll_back, transaction, name, error)
+        transaction.connection.has_written = had_written
         raise
     transaction.savepoints = outer
     await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)

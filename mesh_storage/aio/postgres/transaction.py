@@ -128,6 +128,7 @@ class AsyncTransaction:
     """The undo log of each open savepoint."""
     autocommitted: Committed = "no"
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
+    warn_at_commit: Callable[[], None] | None = None
     _undo_log: UndoLog | None = None
     _lock_limit: tuple[bytes, ...] = ()
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
@@ -151,7 +152,7 @@ class AsyncTransaction:
         self._changes_versions = False
         self._busy = threading.Lock()
         connection.deadline = deadline
-        connection.unreplicated = False
+        connection.unreplicated = connection.has_written = False
 
     @property
     def pool(self) -> AsyncLender:
@@ -210,6 +211,8 @@ class AsyncTransaction:
                 raise
             return await self.fetch_all(statement, parameters)
         self.has_results = True
+        if statement.changes_rows and (rows or checkout.connection.affected):
+            checkout.connection.has_written = True
         if self.session is not None and statement.writes:
             # Save the row count, because a session listener may call a repository and overwrite it.
             affected = checkout.connection.affected
@@ -532,6 +535,7 @@ class AsyncTransaction:
         connection = self.checkout.connection
         options = self.checkout.options
         status = connection.pgconn.transaction_status
+        connection.has_written = False
         if self.checkout.failure or status == ABORTED:
             await self._reject_commit()
         try:
@@ -619,6 +623,7 @@ class AsyncTransaction:
 
     async def _rollback(self) -> None:
         connection = self.connection
+        connection.has_written = False
         failure = self.checkout.failure
         self._end_writes(UndoLog.settle if failure and failure.committed == "locally" else UndoLog.undo)
         self.checkout.failure = None

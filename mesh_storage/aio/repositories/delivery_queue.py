@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import filterfalse, groupby, starmap
@@ -587,6 +587,36 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             )
             for delivery in group
         ]
+
+    async def _ack_current_deliveries(self, ids: list[str] | None, receivers: Collection[str] = ()) -> int:
+        """Acknowledge the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
+
+        The acknowledgment verifies that the consumer still holds the leases.
+        """
+        call = CURRENT_CALL.get(self._transaction)
+        if call is None:
+            return 0
+        wanted = None if ids is None else set(ids)
+        current = [
+            delivery
+            for delivery in call.unsettled.values()
+            if (wanted is None or delivery.message.id in wanted) and (not receivers or delivery.receiver in receivers)
+        ]
+        if current:
+            await self.ack(current)
+        return len(current)
+
+    async def _cancel_by(self, statement: Statement, parameters: Parameters, receivers: Collection[str] = ()) -> int:
+        ((cancelled, has_expired, *heads),) = await self._transaction.fetch_all(statement, parameters)
+        await self._follow(heads)
+        while has_expired:
+            has_expired = await self._sweep([*receivers], met=[])
+        return int(cancelled)
+
+    async def _follow(self, heads: list[Any]) -> None:
+        """Unblock the next delivery in each ordering group whose first delivery was removed."""
+        if heads[0] is not None:
+            await self._advance(list(zip(*heads, strict=True)))
 
     async def _advance(self, heads: list[tuple[str, str, int]]) -> None:
         """Unblock the next delivery in each ordering group whose first delivery was removed.

@@ -65,10 +65,11 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         return int(await self._fetch_value(retention_sql.CUTOFF, older_than=older_than))
 
     async def remove_messages(
-        self, before: int, after: MessagePosition, limit: int
+        self, before: int, after: MessagePosition, limit: int, result_age: timedelta | None = None
     ) -> tuple[int, int, MessagePosition | None]:
         """Run one step of `PURGE`. Return the numbers of messages deleted and tried, and the next position or None."""
         parameters = {**after._asdict(), "before": before, "limit": limit, "step": retention_sql.STEP}
+        parameters["result_age"] = result_age
         ((deleted, tried, *last),) = await self._transaction.fetch_all(await self._choose_variant(PURGE), parameters)
         return deleted, tried, None if last[0] is None else MessagePosition(*last)
 

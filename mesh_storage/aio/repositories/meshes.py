@@ -12,6 +12,7 @@ from mesh_storage.aio.repositories.model import AsyncModelRepository, Load
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
+from mesh_storage.nodes.removal_sql import MESH_CASCADE
 from mesh_storage.orm.fallback import bulk
 from mesh_storage.orm.listeners import WRITES
 from mesh_storage.orm.model_info import ModelInfo, model_of
@@ -33,6 +34,7 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
     """The repository of meshes."""
 
     _model: ModelInfo[Any] = _MESHES
+    _cascade_locks = MESH_CASCADE
 
     @reads
     async def get_by_name(self, name: str, *, load: Load = ()) -> MeshT:

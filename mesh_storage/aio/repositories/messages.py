@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Iterable
 from datetime import datetime
 from operator import itemgetter
@@ -16,7 +17,6 @@ from mesh_storage.errors import (
     ConflictError,
     NotFoundError,
 )
-from mesh_storage.messaging.handler_call import CURRENT_CALL
 from mesh_storage.messaging.sql import delete as delete_sql
 from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import store as store_sql
@@ -26,11 +26,16 @@ from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
-from mesh_storage.postgres.statement import Parameters, Row, Statement
+from mesh_storage.postgres.statement import Parameters, Row
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
-from mesh_storage.util.durations import Duration
+from mesh_storage.util.call_sites import find_call_site, is_first_report
+from mesh_storage.util.durations import YEAR_S, Duration
+
+logger = logging.getLogger("mesh_storage")
+
+_LONGEST_LIKELY_AGE_S = 10 * YEAR_S
 
 
 class AsyncMessageRepository(AsyncDeliveryQueue):
@@ -288,9 +293,9 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         checked = None
         if ids is not None:
             parameters["id"] = checked = self._statements.check_key.column(validation.many("ids", ids))
-        acknowledged = await self._ack_current_deliveries(checked, receiver) if validation.flag("held", held) else 0
+        acknowledged = await self._ack_current_deliveries(checked, [receiver]) if validation.flag("held", held) else 0
         by_id = ids is not None
-        return await self._cancel_by(delete_sql.CANCEL[by_id, held], parameters) + acknowledged
+        return await self._cancel_by(delete_sql.CANCEL[by_id, held], parameters, [receiver]) + acknowledged
 
     async def withdraw(self, message_id: str) -> int:
         """Cancel a message's due, delayed and waiting deliveries for all receivers, and return how many were cancelled.
@@ -342,7 +347,15 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         The oldest messages are deleted first. Messages that still have a delivery, even a dead one, are kept.
         All results of a deleted message are deleted in the same transaction, and do not count toward `limit`.
         """
+        is_number = not isinstance(before, datetime)
         before = validation.unix_time("before", before)
+        if is_number and 0 < before <= _LONGEST_LIKELY_AGE_S and is_first_report("purge", site := find_call_site()):
+            logger.warning(
+                "purge() at %s was given what looks like an age, but `before` is a Unix time, counted from 1970. Pass "
+                "int(time.time()) - seconds or a datetime, or call storage.maintain(messages_older_than=seconds)",
+                site,
+                extra={"event": "purge_cutoff", "called_at": site},
+            )
         limit = validation.integer("limit", limit, 1, MAX_ROWS)
         return await AsyncMaintenance(self._transaction).purge(before, limit)
 
@@ -467,24 +480,6 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             )
         return same
 
-    async def _ack_current_deliveries(self, ids: list[str] | None, receiver: str | None = None) -> int:
-        """Acknowledge the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
-
-        The acknowledgment verifies that the consumer still holds the leases.
-        """
-        call = CURRENT_CALL.get(self._transaction)
-        if call is None:
-            return 0
-        wanted = None if ids is None else set(ids)
-        current = [
-            delivery
-            for delivery in call.unsettled.values()
-            if (wanted is None or delivery.message.id in wanted) and receiver in (None, delivery.receiver)
-        ]
-        if current:
-            await self.ack(current)
-        return len(current)
-
     async def _delete_matching(self, *criteria: Any) -> int:
         """Delete the messages that match `criteria` in batches, fetching only their ids."""
         listing = Listing(store_sql.MAPPED, criteria, Message.timestamp, store_sql.IDS)
@@ -504,15 +499,3 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         deleted, *heads = row
         await self._follow(heads)
         return int(deleted)
-
-    async def _cancel_by(self, statement: Statement, parameters: Parameters) -> int:
-        ((cancelled, has_expired, *heads),) = await self._transaction.fetch_all(statement, parameters)
-        await self._follow(heads)
-        while has_expired:
-            has_expired = await self._sweep([parameters["receiver"]], met=[])
-        return int(cancelled)
-
-    async def _follow(self, heads: list[Any]) -> None:
-        """Unblock the next delivery in each ordering group whose first delivery was removed."""
-        if heads[0] is not None:
-            await self._advance(list(zip(*heads, strict=True)))

@@ -43,7 +43,7 @@ from mesh_storage.orm.lookups import match_unique
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 from mesh_storage.orm.write_sql import Deferrable, Sent
 from mesh_storage.orm.write_values import DefaultNeedsSessionError, Originals, preparer_of
-from mesh_storage.postgres.statement import Parameters, Row
+from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page
@@ -99,6 +99,8 @@ class AsyncModelRepository(Generic[M]):
     """The repository for a mapped class, as returned by `uow.repository(Device)`."""
 
     _model: ModelInfo[M]
+    _cascade_locks: Sequence[Statement] = ()
+    """The statements that lock the rows of a deletion. Each takes the ids that the previous one returns."""
     _ignores_listeners = False
     _ambiguous_name_remedy = _ADD_CRITERION
 
@@ -426,6 +428,8 @@ class AsyncModelRepository(Generic[M]):
         given = key if model.model in key.__class__.__mro__ and not more else None
         whole = model.whole_key(key, more) if given is None else model.key_of(given)
         parameters = model.key(whole)
+        if self._cascade_locks:
+            await self._lock_cascade([whole])
         try:
             if (
                 cascade is not False and validation.flag("cascade", cascade) and self._may_cascade
@@ -448,12 +452,24 @@ class AsyncModelRepository(Generic[M]):
         """
         model = self._model
         _require_criteria("delete_many", criteria)
+        if self._cascade_locks:
+            await self._lock_cascade(await self._find_keys(criteria))
         if self._needs_session(DELETES):
             return await self._change_in_session(
                 lambda session: bulk.delete_many(session, model, criteria, self._written_keys(session))
             )
         purpose = "delete_returning" if self._needs_keys else "delete"
         return await self._transaction.execute(*model.matching(purpose, criteria))
+
+    async def _find_keys(self, criteria: Sequence[Criterion]) -> Sequence[Row]:
+        if self._needs_session(DELETES):
+            return await read_in_session(self._transaction, self._model, bulk.find_keys, self._model, criteria)
+        return await self._transaction.fetch_all(*self._model.matching("keys", criteria))
+
+    async def _lock_cascade(self, keys: Sequence[Sequence[Any]]) -> None:
+        self._transaction.require_transaction()
+        for statement in self._cascade_locks:
+            keys = keys and await self._transaction.fetch_all(statement, {"id": [key[0] for key in keys]})
 
     def _needs_session(self, call: str, related: Sequence[Any] = ()) -> bool:
         """Return whether this kind of call must currently use a Session instead of the fast path."""

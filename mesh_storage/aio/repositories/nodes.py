@@ -7,20 +7,24 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import Any, Unpack
 
+import sqlalchemy as sa
+
 from mesh_storage.aio.postgres.private_session import read_in_session
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
+from mesh_storage.aio.repositories.node_cleanup import AsyncNodeCleanup
 from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
+from mesh_storage.nodes import removal_sql
 from mesh_storage.nodes.filters import NodeFilters, NodeOrder, takes_filters
 from mesh_storage.nodes.listing import NODES, NodeListing, ambiguous_names, with_states
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
-from mesh_storage.orm.listeners import READS
+from mesh_storage.orm.listeners import DELETES, READS
 from mesh_storage.orm.model_info import ForUpdate, ModelInfo, model_of
 from mesh_storage.orm.write_values import preparer_of
 from mesh_storage.postgres.statement import Row
@@ -35,6 +39,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     """The repository of nodes."""
 
     _model: ModelInfo[Any] = NODES
+    _cascade_locks = removal_sql.NODE_CASCADE
     _prefers_id = False
     _ambiguous_name_remedy = "pass mesh_id, because node names are unique only within a mesh"
 
@@ -123,6 +128,32 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             return node
         node.mesh_labels = merged
         return await self.update(node)
+
+    async def decommission(self, node_ids: str | Iterable[str]) -> int:
+        """Delete nodes with everything that a replacement could inherit, and return how many were deleted.
+
+        This also deletes their routes, their states and the routing entries whose destination they are, and cancels
+        all their deliveries, including leased and dead ones. Data under a node's name is included unless a remaining
+        node has that name. Messages and results are kept, and unknown ids are skipped. Like `delete_many`, this calls
+        no `before_delete` listener.
+
+        Raises:
+            InvalidInputError: An id is not a string.
+            MissingReferenceError: Another row references a node through a foreign key that does not cascade.
+        """
+        given = [node_ids] if isinstance(node_ids, str) else validation.many("node_ids", node_ids)
+        wanted = {validation.text("node_ids", node_id) for node_id in given}
+        locked = await self._transaction.fetch_all(removal_sql.LOCK_NAMESAKES, {"id": [*wanted]})
+        names = {node_id: name for node_id, name in locked if node_id in wanted}
+        if not names:
+            return 0
+        if self._needs_session(DELETES) or self._needs_keys:
+            deleted = await self.delete_many(Node.id == sa.any_(sa.literal([*names], sa.ARRAY(sa.Text))))
+        else:
+            await self._transaction.execute(removal_sql.LOCK_ROUTES, {"id": [*names]})
+            deleted = await self._transaction.execute(removal_sql.DELETE_NODES, {"id": [*names]})
+        await AsyncNodeCleanup(self._transaction).remove({*names, *names.values()})
+        return deleted
 
     def _build_listing(self, *arguments: Any, **options: Any) -> NodeListing[NodeT]:
         return NodeListing(self._model, *arguments, is_distributed=self._transaction.pool.is_distributed, **options)

@@ -113,5 +113,6 @@ def warn(options: argparse.Namespace, *warnings: str) -> None:
 
 
 def counted(number: int, noun: str) -> str:
-    """Return a number with a noun that forms its plural with an s."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+    """Return a number with a noun that has a regular plural."""
+    plural = f"{noun[:-1]}ies" if noun.endswith("ry") else f"{noun}s"
+    return f"{number:,} {noun if number == 1 else plural}"

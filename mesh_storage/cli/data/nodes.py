@@ -164,16 +164,50 @@ def _label(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     return Exit.OK, fields, f"labels of node {node.name!r}: {labels or 'none'}"
 
 
-def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+def _survey(options: argparse.Namespace, storage: MeshStorage) -> tuple[Node, int, str, str]:
+    """Return a node, its number of routes, a description of both, and a description of its runtime data."""
     with storage.begin(read_only=True) as uow:
         node = node_named(uow, options.name, options.mesh)
         count = uow.routes.count(routes.touching(node))
+        keys = [node.id] if uow.nodes.count(Node.name == node.name) > 1 else [node.id, node.name]
+        backlogs = map(uow.messages.backlog, keys)
+        found = {
+            "state": len(uow.node_states.get_many(keys)),
+            "routing entry": len(uow.routing_table.get_many(keys)),
+            "delivery": sum(
+                backlog.due + backlog.leased + backlog.delayed + backlog.waiting + backlog.dead for backlog in backlogs
+            ),
+        }
     place = "" if node.mesh is None else f" {_in_mesh(node.mesh.name)}"
-    described = f"node {node.name!r}{place} with {counted(count, 'route')}"
+    runtime = ", ".join(counted(number, noun) for noun, number in found.items() if number)
+    return node, count, f"node {node.name!r}{place} with {counted(count, 'route')}", runtime
+
+
+def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    node, count, described, runtime = _survey(options, storage)
+    if runtime:
+        described += f", leaving behind {runtime} (mesh-storage nodes decommission removes a node with these)"
     if count:
         confirm(options, f"this deletes {described}")
     storage.nodes.delete(node.id)
     return Exit.OK, {"deleted": node.name, "routes": count}, f"deleted {described}"
 
 
-ACTIONS = {"list": _list, "show": _show, "add": _add, "set": _set, "label": _label, "delete": _delete}
+def _decommission(options: argparse.Namespace, storage: MeshStorage) -> Answer:
+    node, count, described, runtime = _survey(options, storage)
+    described += runtime and f", {runtime}"
+    if count or runtime:
+        confirm(options, f"this deletes {described}")
+    storage.nodes.decommission(node.id)
+    return Exit.OK, {"decommissioned": node.name, "routes": count}, f"decommissioned {described}"
+
+
+ACTIONS = {
+    "list": _list,
+    "show": _show,
+    "add": _add,
+    "set": _set,
+    "label": _label,
+    "delete": _delete,
+    "decommission": _decommission,
+}

@@ -101,7 +101,7 @@ def _cancel(found: str, condition: str = "true", *, held: bool, several: bool = 
         f"""
         WITH found AS MATERIALIZED (
             SELECT message_id, receiver, key, state, available_at, expires_at FROM ({found}) AS d
-            ORDER BY message_id COLLATE "C"
+            ORDER BY receiver COLLATE "C", message_id COLLATE "C"
         ),
         lanes AS MATERIALIZED ({lock_lanes(f"found AS d WHERE {condition}", several=several)}),
         free AS MATERIALIZED (
@@ -136,6 +136,11 @@ The dictionary key is a pair of flags. The first flag restricts the deletion to 
 deletes leased deliveries. Each statement returns the number of deleted deliveries, whether expired deliveries remain
 to be removed, and the deleted deliveries that were first in their ordering groups.
 """
+_OF_RECEIVERS = (
+    f"SELECT d.* FROM unnest(:receiver) AS given, LATERAL ({_OF_RECEIVER.replace(':receiver', 'given')}) AS d"
+)
+CANCEL_ALL = {False: CANCEL[False, True], True: _cancel(_OF_RECEIVERS, held=True, several=True)}
+"""Deletes all deliveries of one receiver, or of several."""
 _OF_MESSAGE = "FROM mesh_deliveries WHERE message_id = :message_id"
 WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", "state <> 'dead'", held=False, several=True)
 """Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `CANCEL`."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections import Counter
 from collections.abc import Mapping
 
 from mesh_storage.util import clock
+from mesh_storage.util.call_sites import find_call_site
 
 logger = logging.getLogger("mesh_storage")
 
@@ -30,7 +30,7 @@ class SlowLog:
         A unit of work creates each repository on first use, so listing them needs no extra tracking. Call counts are
         available only when telemetry is enabled.
         """
-        location = _definition(handler) or _caller_location()
+        location = _definition(handler) or find_call_site()
         used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry", "_models")]
         used += [model.__name__ for model in vars(uow).get("_models", ())]
         method = getattr(call, "method", None)
@@ -72,16 +72,3 @@ def _format_counts(calls: Mapping[str, int]) -> list[str]:
 def _definition(handler: object) -> str | None:
     code = getattr(handler, "__code__", None)
     return None if code is None else f"{code.co_filename}:{code.co_firstlineno}"
-
-
-def _caller_location() -> str:
-    """Return the file and line of the innermost caller outside this library, which is where the `with` statement is."""
-    frame = inspect.currentframe()
-    while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in (
-        "mesh_storage",
-        "contextlib",
-    ):
-        frame = frame.f_back
-    if frame is not None and str(frame.f_globals.get("__name__")).startswith("asyncio."):
-        return "the start of a task"
-    return "an unknown location" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"

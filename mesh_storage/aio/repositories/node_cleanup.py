@@ -1,0 +1,25 @@
+"""Remove the runtime data of decommissioned nodes, which no foreign key ties to them."""
+
+from __future__ import annotations
+
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.messaging.sql import delete as delete_sql
+from mesh_storage.nodes import removal_sql
+from mesh_storage.postgres.statement import IDENTITIES
+
+
+class AsyncNodeCleanup(AsyncDeliveryQueue):
+    """The last step of `nodes.decommission`."""
+
+    async def remove(self, keys: set[str]) -> None:
+        """Delete the states, routing entries and deliveries under those ids and names that no node has."""
+        unused = [key for (key,) in await self._transaction.fetch_all(removal_sql.UNUSED_KEYS, {"id": sorted(keys)})]
+        if not unused:
+            return
+        parameters = {"id": unused, IDENTITIES: [(key,) for key in unused]}
+        for variants in removal_sql.DELETE_ENTRIES:
+            await self._transaction.execute(await self._choose_variant(variants), parameters)
+        await self._ack_current_deliveries(None, {*unused})
+        for group in await self._combine([[key] for key in unused]):
+            several, receiver = await self._receiver_parameter(group)
+            await self._cancel_by(delete_sql.CANCEL_ALL[several], {"receiver": receiver}, group)

@@ -1,0 +1,63 @@
+"""SQL statements for deleting nodes.
+
+Foreign keys delete a node's outgoing routes before its incoming ones, so two neighbors would wait for each other. Every
+deletion therefore first locks its meshes, its nodes and its routes, each in the order of their ids. Each table takes
+its own statement, whose snapshot includes the rows that were added while the previous one waited.
+"""
+
+from __future__ import annotations
+
+from mesh_storage.postgres.statement import Statement, StatementVariants
+from mesh_storage.tables.index_access import seek
+
+_GIVEN = "SELECT unnest(:id)"
+
+
+def _lock(table: str, key: str, ids: str, more: str = "") -> str:
+    return f"""
+        SELECT locked.* FROM (SELECT id FROM ({ids}) AS found (id) GROUP BY id ORDER BY id COLLATE "C") AS wanted,
+        LATERAL (SELECT CAST({key} AS text){more} FROM {table} WHERE {key} = wanted.id FOR UPDATE) AS locked
+    """
+
+
+def _find_children(table: str, key: str, parent: str) -> str:
+    return f"""
+        SELECT child.{key} FROM unnest(:id) AS given,
+        LATERAL (SELECT {key} FROM {table} WHERE {seek(parent, "given")} ORDER BY {parent}, {key}) AS child
+    """
+
+
+def _delete(table: str, key: str) -> StatementVariants:
+    locked = f"ARRAY({_lock(table, key, _GIVEN)})"
+    return StatementVariants(
+        single_server=Statement(f"DELETE FROM {table} WHERE {key} = ANY({locked})", id="text[]"),
+        distributed=Statement(f"DELETE FROM {table} WHERE {key} = ANY(:id)", id="text[]"),
+    )
+
+
+_ROUTES = " UNION ALL ".join(_find_children("routes", "route_id", f"{end}_node_id") for end in ("source", "target"))
+_NAMES = "SELECT DISTINCT (SELECT node_name FROM nodes WHERE node_id = given) AS name FROM unnest(:id) AS given"
+_NAMESAKES = f"""
+    SELECT node_id FROM ({_NAMES}) AS names, LATERAL (SELECT node_id FROM nodes WHERE node_name = name OFFSET 0) AS same
+"""
+
+LOCK_ROUTES = Statement(f"SELECT count(*) FROM ({_lock('routes', 'route_id', _ROUTES)}) AS locks", id="text[]")
+NODE_CASCADE = (Statement(_lock("nodes", "node_id", _GIVEN), id="text[]"), LOCK_ROUTES)
+MESH_CASCADE = (
+    Statement(_lock("mesh", "mesh_id", _GIVEN), id="text[]"),
+    Statement(_lock("nodes", "node_id", _find_children("nodes", "node_id", "mesh_id")), id="text[]"),
+    LOCK_ROUTES,
+)
+LOCK_NAMESAKES = Statement(_lock("nodes", "node_id", _NAMESAKES, ", node_name"), id="text[]")
+"""Locks nodes and all others with their names, so that the last one to go knows that it is the last."""
+DELETE_NODES = Statement("DELETE FROM nodes USING unnest(:id) AS given WHERE node_id = ANY(ARRAY[given])", id="text[]")
+UNUSED_KEYS = Statement(
+    """
+    SELECT given FROM unnest(:id) AS given
+    WHERE NOT EXISTS (SELECT FROM nodes WHERE node_id = given OFFSET 0)
+    AND NOT EXISTS (SELECT FROM nodes WHERE node_name = given OFFSET 0)
+    """,
+    id="text[]",
+)
+"""Returns the given ids and names that refer to no node."""
+DELETE_ENTRIES = (_delete("mesh_node_state", "node_id"), _delete("mesh_routing_table", "destination"))
