@@ -38,7 +38,8 @@ def _delete(table: str, key: str) -> StatementVariants:
 _ROUTES = " UNION ALL ".join(_find_children("routes", "route_id", f"{end}_node_id") for end in ("source", "target"))
 _NAMES = "SELECT DISTINCT (SELECT node_name FROM nodes WHERE node_id = given) AS name FROM unnest(:id) AS given"
 _NAMESAKES = f"""
-    SELECT node_id FROM ({_NAMES}) AS names, LATERAL (SELECT node_id FROM nodes WHERE node_name = name OFFSET 0) AS same
+    SELECT node_id FROM ({_NAMES}) AS names,
+    LATERAL (SELECT node_id FROM nodes WHERE {seek("node_name", "name")} ORDER BY node_name, node_id) AS same
 """
 
 LOCK_ROUTES = Statement(f"SELECT count(*) FROM ({_lock('routes', 'route_id', _ROUTES)}) AS locks", id="text[]")
@@ -52,10 +53,10 @@ LOCK_NAMESAKES = Statement(_lock("nodes", "node_id", _NAMESAKES, ", node_name"),
 """Locks nodes and all others with their names, so that the last one to go knows that it is the last."""
 DELETE_NODES = Statement("DELETE FROM nodes USING unnest(:id) AS given WHERE node_id = ANY(ARRAY[given])", id="text[]")
 UNUSED_KEYS = Statement(
-    """
+    f"""
     SELECT given FROM unnest(:id) AS given
-    WHERE NOT EXISTS (SELECT FROM nodes WHERE node_id = given OFFSET 0)
-    AND NOT EXISTS (SELECT FROM nodes WHERE node_name = given OFFSET 0)
+    WHERE (SELECT true FROM nodes WHERE {seek("node_id", "given")} ORDER BY node_id LIMIT 1) IS NULL
+    AND (SELECT true FROM nodes WHERE {seek("node_name", "given")} ORDER BY node_name LIMIT 1) IS NULL
     """,
     id="text[]",
 )

@@ -48,7 +48,8 @@ def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
         return all(_TYPE_HOOKS.isdisjoint(vars(base)) for base in classes) and has_fast_type(actual.impl_instance)
     if not type(actual).__module__.startswith("sqlalchemy."):
         return False
-    if any(vars(actual).get(name, usual) != usual for name, usual in _find_other_defaults(actual.__class__).items()):
+    options: dict[str, object] = vars(actual)
+    if any(options.get(name, usual) != usual for name, usual in _find_other_defaults(actual.__class__).items()):
         return False
     if issubclass(type(actual), (sa.ARRAY, pg.DOMAIN)):
         return has_fast_type(getattr(actual, "item_type", None) or actual.data_type)

@@ -194,6 +194,7 @@ def terminating(admin: Admin, *, times: float = math.inf) -> Generator[None]:
 
 def test_consumer_continues_when_requeue_is_committed_only_locally(opens: Open, url: str, admin: Admin) -> None:
     stop, attempts = threading.Event(), []
+    receiver = f"b-{time.time_ns()}"  # The other variant of this test leaves its delivery in the shared database.
 
     def handle(_uow: UnitOfWork, delivery: Delivery) -> None:
         attempts.append(delivery.attempts)
@@ -203,9 +204,9 @@ def test_consumer_continues_when_requeue_is_committed_only_locally(opens: Open, 
 
     with opens(url) as storage:
         with storage.begin(durability="relaxed") as uow:
-            uow.messages.send(Message(id=f"m-{time.time_ns()}", from_node="a", to_node="b", content=b""))
+            uow.messages.send(Message(id=f"m-{time.time_ns()}", from_node="a", to_node=receiver, content=b""))
         with terminating(admin):
-            storage.consume("b", handle, stop=stop)
+            storage.consume(receiver, handle, stop=stop)
     assert attempts == [1, 2]
 
 

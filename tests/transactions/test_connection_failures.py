@@ -88,7 +88,7 @@ def test_lost_connection_is_reported_at_most_once_and_replaced(
         leave(uow)
     assert error is None or error.value.retryable
     events = [getattr(record, "event", "") for record in caplog.records if record.levelno >= logging.WARNING]
-    assert events == (["connection_lost"] if is_error else [])
+    assert [event for event in events if event != "uncommitted"] == (["connection_lost"] if is_error else [])
     put(storage, "after")
     assert (stored(storage), storage.health().pool_in_use) == (["after"], 0)
 

@@ -287,9 +287,10 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         return await super().delete_many(*criteria, *self._build_criteria(filters))
 
     def _build_criteria(self, filters: NodeFilters) -> Sequence[Criterion]:
+        criteria = self._build_listing((), None, filters, is_paged=False).criteria if filters else ()
         for name in (name for name, value in filters.items() if value in (None, "", {})):
             raise InvalidInputError(f"{name} is None or empty, so it would match every node; omit it", field=name)
-        return self._build_listing((), None, filters, is_paged=False).criteria if filters else ()
+        return criteria
 
     @reads
     @takes_filters
