@@ -19,8 +19,8 @@ from mesh_storage.adapters.alembic import get_command, get_options
 from mesh_storage.errors import ConflictError, MeshStorageError
 from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
-from mesh_storage.schema.migrations import compatibility, database_choice, foreign_revisions, legacy_preflight, runner
-from mesh_storage.schema.migrations.app_env import OFFLINE
+from mesh_storage.schema.migrations import compatibility, database_choice, legacy_preflight, runner
+from mesh_storage.schema.migrations.app_env import OFFLINE, short_errors
 from mesh_storage.schema.migrations.caller_connection import atomic, connection_of, query_value
 from mesh_storage.schema.privileges import api_roles, auto_grant
 from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied
@@ -255,7 +255,8 @@ def run_in(bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
             context.run_migrations()
 
 
-foreign_revisions.check_files()
+with short_errors(config):
+    deploy.check_revision_files()
 if context.is_offline_mode():
     run_offline()
 elif (connect_arguments := config.attributes.get("connect")) is not None:

@@ -342,7 +342,7 @@ class AsyncMeshStorage(AsyncStorageView):
             changes_older_than: How long to retain change log entries for watchers.
             messages_older_than: Delete messages whose timestamp is older than this. If None, no messages are deleted.
             results_older_than: Keep an old message, with all its results, until each result is older than this. If
-                None, results are deleted with their message however recent they are.
+                None, results are deleted with their message however recent they are. It deletes nothing by itself.
 
         Raises:
             InvalidInputError: A duration is not between 0 and 100 years.

@@ -25,7 +25,7 @@ from mesh_storage.util.clock import now
 logger = logging.getLogger("mesh_storage")
 
 CALLERS_UNIT: ContextVar[AsyncUnitOfWorkContext | None] = ContextVar("mesh_storage unit of work", default=None)
-"""The outermost writable unit of work that the application has open. Tasks and threads may inherit it."""
+"""The innermost writable unit of work that the application has open. Tasks and threads may inherit it."""
 
 
 class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
@@ -43,6 +43,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     """Whether the application opened this unit of work, and may write in it."""
     owner: object = None
     """The task or thread that made this the value of `CALLERS_UNIT`, until the block ends."""
+    _outer: AsyncUnitOfWorkContext | None = None
     is_observed = True
     """Whether this unit of work starts its own span, if telemetry is enabled."""
 
@@ -76,10 +77,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         self._uow = AsyncUnitOfWork(self.transaction, telemetry)
         if self.is_callers or self.handler is not None:
             outer = CALLERS_UNIT.get()
-            owner = current_owner()
-            if outer is None or outer.owner != owner:
-                self.owner = owner
-                CALLERS_UNIT.set(self)
+            self.owner = current_owner()
+            self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
+            CALLERS_UNIT.set(self)
         return self._uow
 
     async def __aexit__(
@@ -89,7 +89,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         telemetry = self._telemetry
         if self.owner is not None:
             self.owner = None
-            CALLERS_UNIT.set(None)  # `reset` would fail, because FastAPI ends a dependency in another context.
+            CALLERS_UNIT.set(self._outer)  # `reset` would fail when FastAPI ends a dependency in another context.
         try:
             try:
                 if error is None and self._commits:
@@ -122,6 +122,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 
     def note_direct_write(self, pool: AsyncPool) -> None:
         """Warn if the owner of this unit of work bypasses it. If it may only be reading, wait for a commit."""
+        if self._outer is not None:
+            self._outer.note_direct_write(pool)
         if pool is not self._pool or self.owner != current_owner():
             return
         site = find_call_site()
@@ -143,7 +145,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 
     def _has_changes(self) -> bool:
         session = self.transaction.session
-        is_pending = session is not None and bool(session.new or session.deleted or session.dirty)
+        is_pending = session is not None and bool(
+            session.new or session.deleted or any(map(session.is_modified, session.dirty))
+        )
         return is_pending or self.transaction.connection.has_written
 
     async def _leave_uncommitted(self, error: BaseException | None) -> None:

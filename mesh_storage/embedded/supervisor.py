@@ -36,6 +36,7 @@ READY = "ready"
 PORT = 5432
 _SOCKET = f".s.PGSQL.{PORT}"
 _STARTS_IN_A_ROW = 10
+_RESTARTS_IN_A_ROW = 3
 _RETRY_INTERVAL_S = 1.0
 _MIN_FREE_BYTES = 16 << 20
 """The size of a WAL segment."""
@@ -182,7 +183,7 @@ class Supervisor:
                 self._start(attempts)
                 while self._users.serve(0.2):
                     if self._was_cut_off() or not self._is_running():
-                        self._start(_STARTS_IN_A_ROW)
+                        self._start(_RESTARTS_IN_A_ROW)
             except OSError as error:
                 self._users.tell(str(error))
             else:
@@ -239,7 +240,8 @@ class Supervisor:
 
     def _create(self) -> None:
         """Create the cluster under a temporary name, so that an incomplete cluster is never used."""
-        if (self._data / "PG_VERSION").exists():
+        # If the data disappears later, an operator may be moving it, so no empty cluster may take its place.
+        if self._server is not None or (self._data / "PG_VERSION").exists():
             return
         unfinished = self._home / "data.new"
         shutil.rmtree(unfinished, ignore_errors=True)

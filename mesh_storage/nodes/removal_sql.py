@@ -1,8 +1,8 @@
 """SQL statements for deleting nodes.
 
-Foreign keys delete a node's outgoing routes before its incoming ones, so two neighbors would wait for each other. Every
-deletion therefore first locks its meshes, its nodes and its routes, each in the order of their ids. Each table takes
-its own statement, whose snapshot includes the rows that were added while the previous one waited.
+Foreign keys delete a node's outgoing routes before its incoming ones, so two neighbors would wait for each other. A
+deletion therefore first locks the rows of its cascade, parents before children, in the order of their ids. Each table
+takes its own statement, whose snapshot includes the rows that were added while the previous one waited.
 """
 
 from __future__ import annotations
@@ -18,6 +18,12 @@ def _lock(table: str, key: str, ids: str, more: str = "") -> str:
         SELECT locked.* FROM (SELECT id FROM ({ids}) AS found (id) GROUP BY id ORDER BY id COLLATE "C") AS wanted,
         LATERAL (SELECT CAST({key} AS text){more} FROM {table} WHERE {key} = wanted.id FOR UPDATE) AS locked
     """
+
+
+def _check_privileges(*tables: str) -> Statement:
+    """Return a statement that passes the ids on if the role may lock the tables. A cascade needs no such privilege."""
+    checks = (f"has_table_privilege('{table}', '{kind}')" for table in tables for kind in ("SELECT", "UPDATE"))
+    return Statement(f"{_GIVEN} WHERE {' AND '.join(checks)}", id="text[]")
 
 
 def _find_children(table: str, key: str, parent: str) -> str:
@@ -43,8 +49,13 @@ _NAMESAKES = f"""
 """
 
 LOCK_ROUTES = Statement(f"SELECT count(*) FROM ({_lock('routes', 'route_id', _ROUTES)}) AS locks", id="text[]")
-NODE_CASCADE = (Statement(_lock("nodes", "node_id", _GIVEN), id="text[]"), LOCK_ROUTES)
+NODE_CASCADE = (
+    _check_privileges("nodes", "routes"),
+    Statement(_lock("nodes", "node_id", _GIVEN), id="text[]"),
+    LOCK_ROUTES,
+)
 MESH_CASCADE = (
+    _check_privileges("mesh", "nodes", "routes"),
     Statement(_lock("mesh", "mesh_id", _GIVEN), id="text[]"),
     Statement(_lock("nodes", "node_id", _find_children("nodes", "node_id", "mesh_id")), id="text[]"),
     LOCK_ROUTES,

@@ -53,6 +53,16 @@ def revisions() -> tuple[str, ...]:
     return tuple(sorted(file.name.split("_", 1)[0] for file in files))
 
 
+def check_revision_files() -> None:
+    """Reject revisions that were written into the installed package. pip leaves them there when it upgrades."""
+    files = sorted((script_location() / "versions").glob("[!._]*.py"))
+    if strays := [str(path) for path in files if revisions().count(path.name.partition("_")[0]) != 1]:
+        raise ConfigurationError(
+            f"these files are not revisions of mesh_storage, or have the same id: {', '.join(strays)}; move yours to "
+            "your own migrations (see docs/deploying.md#a-revision-in-the-wrong-place)"
+        )
+
+
 def head() -> str:
     """Return the head revision, which is the schema revision that this release requires."""
     return revisions()[-1]

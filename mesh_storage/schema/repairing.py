@@ -116,6 +116,7 @@ def _remove_foreign_revision(server: Server) -> tuple[str, ...]:
         location = table_lookup.locate(connection)
         if not table_lookup.is_foreign(location.revision):
             return ()
+        deploy.check_revision_files()  # They would stop the upgrade after the record is gone.
         # The true revision is unknown. Without a record, the upgrade starts from the oldest compatible release, and
         # the revisions since then can run again.
         table = quoted(location.namespace, table_names.REVISION_TABLE)

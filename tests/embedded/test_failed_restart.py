@@ -21,5 +21,8 @@ def test_server_returns_once_it_can_start_and_errors_give_its_reason(tmp_path):
         assert eventually(lambda: "contains errors" in str(storage.health().error))
         with pytest.raises(UnavailableError, match="contains errors"):
             MeshStorage.open(f"embedded:{tmp_path}")
+        moved = settings.parent.rename(tmp_path / "moved")
+        assert eventually(lambda: "No such file" in str(storage.health().error))
+        moved.rename(settings.parent)
         settings.write_text("")
         assert storage.with_options(within=60).state.get("plan").value == b"one"

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mesh_storage import ConflictError, InvalidInputError, Mesh, Node, NodeState, Route
-from tests.support import both_apis, races, reusable_database
+from mesh_storage import ConflictError, InvalidInputError, Mesh, MeshStorage, Node, NodeState, Route
+from tests.support import both_apis, races, reusable_database, roles
 from tests.support.helpers import executed, ids, message
 from tests.support.processes import eventually
 
@@ -91,6 +91,16 @@ def test_number_of_statements_is_constant(storage):
             assert storage.nodes.decommission([node.id for node in group]) == len(group)
         counts.append(len(statements))
     assert counts[1] <= counts[0]
+
+
+@pytest.mark.one_server
+def test_deletion_needs_no_privilege_on_its_cascade(storage, raw, mesh_storage_url, service):
+    first, second = add_nodes(storage, "first", "second")
+    with MeshStorage.open(service.url(mesh_storage_url)) as restricted:
+        raw.execute(f"REVOKE ALL ON routes FROM {roles.NAME}")
+        restricted.nodes.delete(first.id)
+        restricted.meshes.delete(second.mesh_id)
+    assert storage.nodes.count() == 0
 
 
 DELETIONS = {

@@ -33,7 +33,7 @@ async def run_device(service, node, received, stop):
     while not stop.is_set():
         await service.repository(Token).get(node.id)
         await service.node_states.merge(node.id, {"load": 1})
-        for delivery in await service.messages.claim([node.id, node.name], wait=5):
+        for delivery in await service.messages.claim(node.name, wait=5):
             await service.messages.ack(delivery, result=b"ok")
             received.put_nowait(delivery.message.id)
 
@@ -83,9 +83,9 @@ def test_replacement_leaves_no_failed_call_inherited_command_or_alert(storage, r
                 await asyncio.to_thread(break_nodes, storage, raw, broken, wave)
                 for node in joining:
                     devices.create_task(run_device(service, node, received, stop))
-                running += [node.id for node in joining]
+                running += [node.name for node in joining]
                 receivers = [*running, *(node.id for node in broken)]
-                await service.messages.send(message(wave), receivers=receivers, key="commands")
+                await service.messages.send(message(wave), receivers=receivers)
                 started = time.monotonic()
                 joining = await asyncio.to_thread(list, threads.map(partial(replace, storage, nodes[0]), broken))
                 print(f"replaced {len(joining)} nodes in {time.monotonic() - started:.1f} s")

@@ -246,7 +246,12 @@ def test_upgrade_names_a_revision_file_left_in_the_package(installed: Installed,
     (versions,) = installed.wheel.parent.glob("venv/**/lib/*/site-packages/mesh_storage/alembic/versions")
     stray = versions / "7be41c09d2aa_add_orders.py"
     stray.write_text("revision = '7be41c09d2aa'\ndown_revision = '0034'\n")
+    schema.upgrade(url)
+    with psycopg.connect(url) as connection:
+        connection.execute("UPDATE mesh_revision SET version_num = '7be41c09d2aa'")
     try:
-        assert stray.name in installed.run("mesh-storage", "upgrade", url=url, fails=True)
+        for command in ("upgrade", "repair"):
+            assert stray.name in installed.run("mesh-storage", command, url=url, fails=True)
+        assert revision(url) == "7be41c09d2aa"
     finally:
         stray.unlink()

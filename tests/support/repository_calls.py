@@ -112,8 +112,8 @@ KEYS = {
     **dict.fromkeys(("state", "node_states", "routing_table", "runtime_config"), "a"),
 }
 # A deletion locks each table of its cascade first, unless the previous table has no rows to delete.
-DELETES = {"meshes": Cost(3, 3), "nodes": Cost(3, 3)}
-BULK_DELETES = {"meshes": Cost(4, 4), "nodes": Cost(4, 4)}
+DELETES = {"meshes": Cost(4, 4), "nodes": Cost(4, 4)}
+BULK_DELETES = {"meshes": Cost(5, 5), "nodes": Cost(5, 5)}
 
 
 def calls_of(name: str, key: str) -> dict[str, tuple[Work, Cost]]:

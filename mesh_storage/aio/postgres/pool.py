@@ -199,8 +199,9 @@ class AsyncPool:
                     try:
                         if has_slot and await self._is_provider_slow(connecting, until or deadline):
                             start(self._semaphore, self._add_when_open, connecting)
-                            connecting, has_slot = None, False
-                            self._note_refusal(UnavailableError(passwords.TOO_SLOW), 0)
+                            connecting = None
+                            has_slot = False
+                            self._limit.note_refusal(UnavailableError("password_provider has not returned yet"), 0)
                         else:
                             connection = await shielded_result(connecting)
                     except UnavailableError as error:

@@ -141,7 +141,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             InvalidInputError: An id is not a string.
             MissingReferenceError: Another row references a node through a foreign key that does not cascade.
         """
-        given = [node_ids] if isinstance(node_ids, str) else validation.many("node_ids", node_ids)
+        given = [node_ids] if isinstance(node_ids, (str, Node)) else validation.many("node_ids", node_ids)
+        if any(isinstance(item, Node) for item in builtins.list[object](given)):
+            raise InvalidInputError("node_ids must be ids, not nodes; pass node.id", field="node_ids")
         wanted = {validation.text("node_ids", node_id) for node_id in given}
         locked = await self._transaction.fetch_all(removal_sql.LOCK_NAMESAKES, {"id": [*wanted]})
         names = {node_id: name for node_id, name in locked if node_id in wanted}

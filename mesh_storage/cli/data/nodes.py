@@ -186,7 +186,10 @@ def _survey(options: argparse.Namespace, storage: MeshStorage) -> tuple[Node, in
 def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     node, count, described, runtime = _survey(options, storage)
     if runtime:
-        described += f", leaving behind {runtime} (mesh-storage nodes decommission removes a node with these)"
+        described += (
+            f", leaving behind {runtime} under its name or its id {node.id} (`queue cancel` removes deliveries, and "
+            "`nodes decommission` in place of `nodes delete` leaves nothing)"
+        )
     if count:
         confirm(options, f"this deletes {described}")
     storage.nodes.delete(node.id)

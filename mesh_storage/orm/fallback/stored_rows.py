@@ -59,12 +59,17 @@ def _select_matching(model: ModelInfo[Any], names: Names, keys: list[Sequence[An
         return
     for start in range(0, len(keys), _MAX_CONDITIONS):
         conditions = [
-            sa.and_(*(getattr(model.model, name) == value for name, value in zip(names, key, strict=True)))
+            sa.and_(*(_equals(getattr(model.model, name), value) for name, value in zip(names, key, strict=True)))
             for key in keys[start : start + _MAX_CONDITIONS]
         ]
         matches: Any = array(conditions)
         positions = sa.func.array_positions(matches, sa.true())
         yield start, model.entities.add_columns(positions).where(sa.or_(*conditions))
+
+
+def _equals(attribute: Any, value: Any) -> Any:
+    """Compare with the column's own type, as `Session.get` does. An operator would guess a type from the value."""
+    return attribute == (None if value is None else sa.type_coerce(value, attribute.type))
 
 
 def _fits_array(model: ModelInfo[Any], name: str, values: Sequence[Any]) -> bool:

@@ -17,7 +17,7 @@ from mesh_storage.util.redaction import Secret
 
 SOURCE = "password_source"
 """The connection argument that holds a `PasswordSource`. It is not passed to libpq."""
-TOO_SLOW = (
+_TOO_SLOW = (
     "password_provider did not return within connect_timeout or the call's timeout; let it cache the password, or "
     "raise the limit"
 )
@@ -56,7 +56,7 @@ class ProviderBackoff:
         except UnavailableError as failure:
             error = failure
         except TimeoutError:
-            error = UnavailableError(TOO_SLOW)
+            error = UnavailableError(_TOO_SLOW)
         self.error = error
         self._failures += 1
         raise error

@@ -1,12 +1,14 @@
-"""Keep an application's revisions out of the library's migrations."""
+"""Stop `alembic revision` from writing an application's revision into the library's migrations."""
 
 from __future__ import annotations
 
+import os
+import sys
 from pathlib import Path
 
 from alembic.util import CommandError
 
-from mesh_storage.schema.deploy import revisions, script_location
+from mesh_storage.schema.deploy import script_location
 
 _REFUSAL = """\
 script_location points to the migrations of mesh_storage, so no revision was created. To start your own migrations:
@@ -33,15 +35,9 @@ script_location points to the migrations of mesh_storage, so no revision was cre
 
 def check_new_revision() -> None:
     """Refuse to create a revision, unless a maintainer does so in the root of a checkout."""
-    if script_location().parent != Path.cwd().resolve():
-        raise CommandError(_REFUSAL)
-
-
-def check_files() -> None:
-    """Reject a revision that was written into the installed package. pip leaves it there when it upgrades."""
-    for path in (script_location() / "versions").glob("[!._]*.py"):
-        if revisions().count(path.name.partition("_")[0]) != 1:
-            raise CommandError(
-                f"{path} is not a revision of mesh_storage, or shares its id with another file; move your revision "
-                "to your own migrations (see docs/deploying.md#a-revision-in-the-wrong-place)"
-            )
+    if script_location().parent == Path.cwd().resolve():
+        return
+    if os.isatty(0) or os.isatty(1):  # On a terminal, Alembic would join the lines into one paragraph.
+        sys.stderr.write(f"\n{_REFUSAL}\n\n")
+        raise CommandError("no revision was created; run `alembic init migrations`, and follow the steps above")
+    raise CommandError(_REFUSAL)
