@@ -27,6 +27,16 @@ _MAYBE_SUBJECT = re.compile(
     r"|interface|iface|intf|if|nic)(name)?|vmid"
 )
 """Matches what runs on a device or is part of it, and may have its own address."""
+_ATTRIBUTE = re.compile(
+    r"(device|host|node|server|asset|hardware)?"
+    r"(site|location|region|zone|area|country|city|campus|branch|office|building|floor|room|closet|datacent(er|re)|dc"
+    r"|pop|facility|rack|cabinet|row|position|role|type|kind|class|category|function|purpose|tier|group|cluster|pool"
+    r"|env|environment|stage|state|priority|vendor|manufacturer|make|brand|model|firmware|serial|sn|asset|(service)?tag"
+    r"|uuid|mac(address)?|tenant|customer|company|org|organi[sz]ation|department|dept|team|project|account|owner|contact"
+    r"|provider|domain|network|subnet|vlan|vrf|comment|note|date|timestamp|created|updated|lastseen)"
+    r"(s|name|id|code|number|no|group)?"
+)
+"""Matches a familiar property of a device, which is neither what a row describes nor the end of a link."""
 _OTHER_END = re.compile(
     r"^(remote|peer|neighbo|connect(ed|s)to|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)"
 )
@@ -163,25 +173,29 @@ class ColumnMapping:
         ]
         ends = [header for header in others if _OTHER_END.search(normalized(header))]
         rivals = [header for header in others if _OTHER_SUBJECT.search(normalized(header))]
+        unknown = [
+            header for header in others if not (recognize("nodes", header) or _ATTRIBUTE.fullmatch(normalized(header)))
+        ]
         if not (name and has_address):
             rivals += ends
         if not (name or has_address) and "id" in self.headers and _has_flags(samples[self.headers["id"]]):
-            may_link = self._table.layout is Layout.INVENTORY and len(others) >= len(ENDS)  # APIs also number links.
-            rivals += [header for header in others if may_link or find_column("routes", header) in ENDS]
+            may_link = self._table.is_response and len(unknown) >= len(ENDS)  # APIs also number links.
+            rivals += [header for header in unknown if may_link or find_column("routes", header) in ENDS]
         is_gephi = normalized(name) == "label" and "id" in self.headers
         if normalized(name) in COMMON_VALUES and not is_gephi:
             unused = self._list_unused()
             subjects = [header for header in unused if _MAYBE_SUBJECT.fullmatch(normalized(header))]
-            before = {*takewhile(name.__ne__, samples)}
-            rivals += [header for header in subjects if header in before and _has_names(samples[header])]
+            before = {header for header in takewhile(name.__ne__, samples) if _has_names(samples[header])}
+            rivals += [header for header in subjects if header in before]
             if repeats := len({*map(str, samples[name])}) < len(samples[name]):
                 rivals += subjects + ends if has_address else unused
-            if subjects or ends or repeats:
+            if subjects or ends or repeats or before.intersection(unknown, unused):
                 self.guessed |= self.headers.keys() - self.chosen.keys()
         if rivals:
+            shown = " and ".join(quoted(header) for header in (name, rivals[0]) if header)
             raise unreadable(
                 self._source,
-                f"the headers {list_examples([*filter(None, [name, rivals[0]])])} leave open what a row describes; "
+                f"it is unclear what a row with {shown} describes; "
                 "pass --column name=HEADER for nodes, or --column source=HEADER --column target=HEADER for routes",
             )
 

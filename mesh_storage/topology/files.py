@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal, TypeAlias
 
@@ -69,6 +70,7 @@ def collect(path: Paths, options: Options) -> Collector:
     sources = {name: "standard input" if name == "-" else name for name in names}
     if not sources:
         raise InvalidInputError("path must name at least one file", field="path")
+    options = replace(options, has_several_files=len(sources) > 1)
     collector = Collector(Topology(" + ".join(sources.values())), options)
     budget = SizeBudget()
     for name, source in sources.items():

@@ -10,16 +10,20 @@ from itertools import islice
 from typing import Any, cast
 
 from mesh_storage.topology.columns import list_examples, normalized
-from mesh_storage.topology.grids import parse_header
+from mesh_storage.topology.grids import find_column, parse_header
 from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_value_count
 from mesh_storage.topology.records import CONVERT, CONVERT_TEXT, ENDS, KINDS, Kind, Problem, Topology, unreadable
+from mesh_storage.topology.synonyms import COMMON_VALUES
 from mesh_storage.topology.tables import SAMPLE_SIZE, Layout, Options, Row, Table, drain, sample_columns
 
 _SHAPE = 'the file must contain an object with the lists "meshes", "nodes", "routes", "links" or "devices"'
 _STRING = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')
+_RESULTS = ("results", "result")
+_LINK_NAMES = COMMON_VALUES | {"name", "displayname", "visiblename", "sharedname", "caption"}
+"""The headers for a node's name that a link may also have."""
 _LISTS: dict[Kind, tuple[str, ...]] = {
     "meshes": ("meshes",),
-    "nodes": ("nodes", "devices", "vertices", "hosts", "machines", "results", "result"),
+    "nodes": ("nodes", "devices", "vertices", "hosts", "machines", *_RESULTS),
     "routes": ("routes", "links", "edges", "connections"),
 }
 _ITEM_WRAPPERS = ("data", "properties", "attributes", "nodeinfo", "network")
@@ -45,15 +49,19 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
     layouts = {"nodes": Layout.NODE_LINK} if is_foreign and "routes" in keys else {}
     layouts |= {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
+    # Under other keys, earlier releases used the ids, and may have stored them as the names of nodes.
+    by_name = keys.get("routes", "").lower() in _RESULTS and not options.has_several_files
     rows: dict[Kind, list[Row | Problem]] = {
-        kind: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional)] for kind, key in keys.items()
+        kind: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional, by_name=by_name)]
+        for kind, key in keys.items()
     }
     if is_graph:
         _resolve_positions(rows["nodes"], rows["routes"])
     for kind, items in rows.items():
         if len(samples := sample_columns(items)) > MAX_JSON_COLUMNS:
             raise unreadable(file.source, f"the items have more than {MAX_JSON_COLUMNS:,} different keys; remove some")
-        yield Table(kind, samples, drain(items), layout=layouts.get(kind, layout))
+        is_response = keys[kind].lower() not in {*_LISTS[kind]} - {*_RESULTS}
+        yield Table(kind, samples, drain(items), layout=layouts.get(kind, layout), is_response=is_response)
 
 
 def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
@@ -70,12 +78,25 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
     return _unwrap(members)
 
 
-def _find_kind(items: Any, options: Options) -> Kind:
+def _find_kind(items: Any, options: Options, *, expects_nodes: bool = False) -> Kind:
     """Return what most of the first items describe, because any one of them may lack a key."""
     first = map(_as_object, islice(_as_object(items).values() or items, SAMPLE_SIZE))
-    headers = (parse_header(0, [*(item if _has_own_keys(item) else _unwrap({**item}))], options) for item in first)
-    kinds = [header.kind for header in headers if header]
+    kinds = [kind for item in first if (kind := _find_item_kind(item, options, expects_nodes=expects_nodes))]
     return "routes" if kinds and kinds.count("routes") >= kinds.count("nodes") else "nodes"
+
+
+def _find_item_kind(item: dict[str, Any], options: Options, *, expects_nodes: bool) -> Kind | None:
+    header = parse_header(0, [*item], options)
+    if header and header.kind == "routes" and not expects_nodes:
+        return "routes"
+    keys = [*(item if _has_own_keys(item) else _unwrap({**item}))]
+    names = {normalized(key) for key in keys if find_column("nodes", key) == "name"}
+    has_address = any(find_column("nodes", key) == "ip_address" for key in keys)
+    is_node = names - _LINK_NAMES or (names and has_address)
+    if is_node and not any(map(options.columns.get, ENDS)):  # A device may also have keys such as `from` and `to`.
+        return "nodes"
+    header = parse_header(0, keys, options)
+    return header.kind if header else None
 
 
 def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict[Kind, str]:
@@ -89,7 +110,8 @@ def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict
                 raise unreadable(source, _SHAPE)
     key = keys.get("nodes", "")
     has_chosen_ends = keys.keys() == {"nodes"} and any(map(options.columns.get, ENDS))
-    if (key.lower() in ("results", "result") or has_chosen_ends) and _find_kind(document[key], options) == "routes":
+    may_link = key.lower() in _RESULTS or has_chosen_ends
+    if may_link and _find_kind(document[key], options, expects_nodes=True) == "routes":
         keys["routes"] = keys.pop("nodes")
     lists = [key for key, value in document.items() if key != "errors" and _has_objects(value) and type(value) is list]
     if not keys and len(lists) != 1:
@@ -117,7 +139,9 @@ def _unwrap(item: dict[str, Any]) -> dict[str, Any]:
     return item
 
 
-def _read_rows(key: str, items: Any, layout: Layout, *, bidirectional: bool | None) -> Iterator[Row | Problem]:
+def _read_rows(
+    key: str, items: Any, layout: Layout, *, bidirectional: bool | None, by_name: bool
+) -> Iterator[Row | Problem]:
     """Yield the items of a list, or of an object whose keys are their ids."""
     pairs: Any = _as_object(items).items() or ((None, item) for item in items)
     for number, (item_id, item) in enumerate(pairs, 1):
@@ -128,7 +152,8 @@ def _read_rows(key: str, items: Any, layout: Layout, *, bidirectional: bool | No
         cells = item if layout is Layout.PLAIN and _has_own_keys(item) else _unwrap(item)
         for header, value in cells.items():
             if header != "labels" and (related := _as_object(value)):  # REST APIs nest a related object.
-                names = ("id", "name") if header in ENDS else ("address", "value", "name")
+                end_keys = ("name",) if by_name and related.get("name") else ("id", "name")
+                names = end_keys if header in ENDS else ("address", "value", "name")
                 cells[header] = next((related[name] for name in names if name in related), value)
         if _has_objects(interfaces := cells.get("interfaces", ())):
             addresses = [address for interface in interfaces if (address := _as_object(interface).get("ip"))]

@@ -27,6 +27,8 @@ class Options:
     sheet: str | None = None
     keeps_extra: bool = False
     """Whether to fill in `Record.extra`, which an import does not need."""
+    has_several_files: bool = False
+    """Whether links may refer to the ids in another file."""
 
 
 class Row(NamedTuple):
@@ -61,6 +63,8 @@ class Table:
     rows: Iterable[Row | Problem]
     decimal_mark: str = "."
     layout: Layout = Layout.PLAIN
+    is_response: bool = False
+    """Whether the rows are under a JSON key such as `results`, which does not say what they describe."""
 
 
 def is_blank(value: Any) -> bool:

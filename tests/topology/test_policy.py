@@ -167,9 +167,29 @@ def test_export_warns_if_it_is_too_large_to_import(mesh_storage, tmp_path, monke
 @pytest.mark.parametrize(("source", "target"), [("side_a", "side_b"), ("start", "end"), ("source", "sink")])
 def test_advice_for_links_with_unknown_keys_works(load, key, source, target):
     content = {key: [{"id": 7, source: "gw", target: {"name": "b"}}]}
-    with pytest.raises(InvalidInputError, match="--column source="):
-        load(content)
+    if (key, source) != ("devices", "start"):  # Nothing in that file suggests links.
+        with pytest.raises(InvalidInputError, match=f"a row with '{source}' describes; .* --column source="):
+            load(content)
     assert load(content, columns={"source": source, "target": target}, create_nodes=True).routes.added == 1
+
+
+def test_chosen_ends_outrank_a_hostname(load):
+    content = {"results": [{"hostname": "probe", "from": "gw", "to": "b"}]}
+    assert load(content, columns={"source": "from", "target": "to"}, create_nodes=True).routes.added == 1
+
+
+def test_advice_for_an_unknown_leading_column_works(load):
+    content = "Wing,Host,IP\neast,gw,192.0.2.9"
+    assert any("--column name=HEADER" in warning for warning in load(content).warnings)
+    assert load(content, columns={"name": "Host"}).nodes == CHANGED
+
+
+def test_nested_ends_use_the_ids_of_another_file(tmp_path):
+    ends = {"source": {"id": 7, "name": "x"}, "target": {"id": 8, "name": "x"}}
+    (tmp_path / "links.json").write_text(json.dumps({"results": [ends]}))
+    (tmp_path / "nodes.json").write_text(json.dumps({"results": [*ends.values()]}))
+    [route] = topology.read_file([tmp_path / "links.json", tmp_path / "nodes.json"]).routes
+    assert route.values == {"source": "x", "target": "x (2)"}
 
 
 @pytest.mark.parametrize(
