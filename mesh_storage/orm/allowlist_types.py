@@ -43,7 +43,7 @@ def _find_other_defaults(kind: type) -> dict[str, object]:
 def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
     """Return whether a type is a supported built-in type, or a simple `TypeDecorator` of such a type."""
     actual: Any = kind.dialect_impl(dialect())
-    options: dict[str, object] = vars(actual)
+    options: dict[str, object] = actual.__dict__
     classes = [base for base in type(actual).__mro__ if base not in sa.TypeDecorator.__mro__]
     if issubclass(type(actual), sa.TypeDecorator):
         return all(_TYPE_HOOKS.isdisjoint(vars(base)) for base in classes) and has_fast_type(actual.impl_instance)
