@@ -11,6 +11,7 @@ from mesh_storage.models.table_names import TABLES
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema import table_lookup
+from mesh_storage.schema.migrations.compatibility import HAS_MOVED_RESULTS
 from mesh_storage.schema.privileges import api_roles
 from mesh_storage.schema.repairing import BROKEN, RECOVERED
 from mesh_storage.schema.sql_helpers import literals
@@ -72,6 +73,7 @@ returns the values for the `Health` fields `transactions_left`, `broken`, `chang
 """
 EXPOSED = Statement(api_roles.EXPOSED)
 """Query for the `Health` fields `exposed_tables` and `exposed_to`."""
+MOVED_RESULTS = Statement(f"SELECT {HAS_MOVED_RESULTS}")
 ROOM = Statement("SELECT pg_export_snapshot()")
 """A query that writes a small temporary file, and therefore fails if the server's disk is full."""
 # `set_config` is called inside the argument of `run_command_on_workers`, so the connection timeout is set before Citus
@@ -172,9 +174,13 @@ class Health:
 
     Only the owner of the tables can detect this, and only until the server restarts. It does not affect `ok`.
     """
+    direct_fallbacks: tuple[str, ...] = ()
+    """The reasons why calls use the Citus coordinator although `citus_direct` is set. They do not affect `ok`."""
+    unmoved_results: bool = False
+    """Whether a distributed database still stores its results on the coordinator. It does not affect `ok`."""
 
     @property
-    def advice(self) -> tuple[str, ...]:
+    def advice(self) -> tuple[str, ...]:  # noqa: C901 - one branch for each finding
         """Messages that tell an operator which problems were found and how to fix them.
 
         The messages cover a full disk, transaction ID wraparound, missing or disabled database objects, failed Citus
@@ -223,6 +229,12 @@ class Health:
             advice.append(
                 "the server was recovered or promoted; if that lost any commit, versions and fencing tokens will be "
                 "reused. Run, as the owner of the tables: mesh-storage repair"
+            )
+        advice += (f"citus_direct falls back to the coordinator: {reason}" for reason in self.direct_fallbacks)
+        if self.unmoved_results:
+            advice.append(
+                "the results (mesh_outcomes) are still on the Citus coordinator. Once no process of version 0.3.0 or "
+                "earlier is left, run, as the owner of the tables: mesh-storage distribute"
             )
         return tuple(advice)
 

@@ -105,6 +105,24 @@ class LocalServer:
         if self._spawn("pg_basebackup", *options, data=self._data.with_suffix(".backup")).wait():
             raise ClusterError(f"pg_basebackup failed: {self.log.read_text()}")
 
+    def create_standby(self) -> LocalServer:
+        """Copy this server to a new standby on a free port, which the caller starts."""
+        port = _find_free_port()
+        standby = LocalServer(self._programs, self._data.with_name(f"standby-{port}"), port, {})
+        source = url_on("postgresql://postgres@/postgres", self.address)
+        if standby._spawn("pg_basebackup", f"--dbname={source}", "--checkpoint=fast", "--no-sync", "-R").wait():
+            raise ClusterError(f"pg_basebackup failed: {standby.log.read_text()}")
+        standby._configure({"port": str(port), "wal_retrieve_retry_interval": "100"})
+        return standby
+
+    def fail_over(self, standby: LocalServer) -> None:
+        """Kill this server, and promote the data of a stopped standby at its address."""
+        self.kill()
+        self._data = standby._data
+        (self._data / "postgresql.auto.conf").write_text(f"port = {self.address[1]}")
+        self.start()
+        _execute(url_on("postgresql://postgres@/postgres", self.address), "SELECT pg_promote()")
+
     def restore(self, restore_point: str) -> None:
         """Replace a killed server's data with its backup, recover it to a named restore point, and start it."""
         abandoned = self._data.rename(self._data.with_suffix(".abandoned"))

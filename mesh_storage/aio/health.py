@@ -8,8 +8,10 @@ from functools import partial
 
 from mesh_storage import health, schema
 from mesh_storage.aio.concurrency import call_sqlalchemy, together
+from mesh_storage.aio.direct.worker_pools import AsyncWorkerPools
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplica
+from mesh_storage.aio.postgres.shards import is_single_server
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
 from mesh_storage.postgres.replication.wal import ServerState
@@ -17,13 +19,17 @@ from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.schema.deploy import locate
 
 
-async def check_health(pool: AsyncPool, replicas: list[AsyncReplica]) -> Health:
+async def check_health(pool: AsyncPool, replicas: list[AsyncReplica], workers: AsyncWorkerPools | None) -> Health:
     """Query the primary and each replica, with a timeout of `health.TIMEOUT_S`, and return the combined result."""
+    started = time.monotonic()
     calls = [partial(replica.check, health.TIMEOUT_S) for replica in replicas]
     (facts, primary), results = await together(partial(_query_primary, pool, with_position=bool(replicas)), calls)
     checked = [
         health.of_replica(replica.address, result, primary) for replica, result in zip(replicas, results, strict=True)
     ]
+    if workers is not None and facts.connected:
+        remaining = max(0.0, started + health.TIMEOUT_S - time.monotonic())
+        facts = replace(facts, direct_fallbacks=await workers.list_fallbacks(remaining))
     return replace(facts, replicas=tuple(checked))
 
 
@@ -64,6 +70,9 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                 if may_have_api_roles:
                     ((exposed, roles),) = await transaction.fetch_all(health.EXPOSED)
                     facts = replace(facts, exposed_tables=tuple(exposed), exposed_to=tuple(roles))
+                if has_citus and tables.revision and not await is_single_server(transaction):
+                    ((has_moved,),) = await transaction.fetch_all(health.MOVED_RESULTS)
+                    facts = replace(facts, unmoved_results=not has_moved)
                 if has_citus:
                     silent = await transaction.fetch_all(health.WORKERS)
                     facts = replace(facts, silent_workers=tuple(name for (name,) in silent))

@@ -607,7 +607,7 @@ class AsyncMeshStorage(AsyncStorageView):
         Raises:
             ClosedError: The storage was closed.
         """
-        return await check_health(self._pool, self._replicas.all)
+        return await check_health(self._pool, self._replicas.all, self._executor.shared.workers)
 
     async def backup(
         self,

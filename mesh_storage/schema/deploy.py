@@ -20,7 +20,6 @@ from mesh_storage.schema import table_lookup
 from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
 from mesh_storage.settings import Settings
-from mesh_storage.sharding.direct_layout import CITUS_VERSION, check_citus_version
 from mesh_storage.sharding.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
 from mesh_storage.sync.bootstrap import check_session, opened, require_session
 from mesh_storage.sync.postgres import engine
@@ -165,9 +164,6 @@ def ensure(server: Server) -> Server:
                 raise SchemaMismatchError(collisions)
             if connection.execute(IS_DISTRIBUTED_IF_DEPLOYED).fetchone() == (True,):
                 server = server.as_distributed()
-            if server.connects_to_workers:
-                for (version,) in connection.execute(CITUS_VERSION):
-                    check_citus_version(version)
     except psycopg.Error as error:
         translated = translate(error)
         # The query was canceled either because the server stalled or because an administrator canceled it.

@@ -11,9 +11,10 @@ from mesh_storage.errors import ConfigurationError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema.distribution import stuck_keys
 from mesh_storage.schema.migrations import frozen_sql, runner
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
-from mesh_storage.schema.sql_helpers import execute, literals, quoted, translated, value
+from mesh_storage.schema.sql_helpers import execute, literals, quoted, rows, translated, value
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.settings import Settings
@@ -66,10 +67,10 @@ def repair(url: str | Settings | None = None) -> tuple[str, ...]:
     """Repair sequences, triggers and watch cursors after rows were loaded by any means other than `restore`.
 
     The sequences for row versions, fencing tokens and delivery order are advanced past every value used so far. Missing
-    or disabled triggers are recreated, as are the worker functions of a distributed database. Watchers and caches are
-    made to reload, because some changes may be missing from the change log. If the database records an
-    application's revision in place of the library's, that record is removed and the schema is upgraded. Nothing else
-    is changed, so a repair is safe to run at any time.
+    or disabled triggers are recreated, as are the worker functions of a distributed database, whose stuck ordering keys
+    are freed too. Watchers and caches are made to reload, because some changes may be missing from the change log. If
+    the database records an application's revision in place of the library's, that record is removed and the schema is
+    upgraded. Nothing else is changed, so a repair is safe to run at any time.
 
     Connect as the table owner. If `url` is omitted, the settings are read from the environment. A repair uses the same
     timeouts as a migration.
@@ -103,6 +104,10 @@ def repair_server(server: Server) -> tuple[str, ...]:
             broken = (*removed, *value(connection, f"SELECT {BROKEN}"))
             for step in _plan_steps():
                 runner.retry_while_locked(functools.partial(carry_out, step))
+            is_distributed = value(connection, f"SELECT {library_triggers.DISTRIBUTED}")
+            for receiver, key in rows(connection, stuck_keys.STUCK) if is_distributed else ():
+                runner.retry_while_locked(functools.partial(stuck_keys.free, connection, receiver, key))
+                broken += (f"ordering key {key!r} of {receiver!r}",)
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(
                 "only the owner of the tables and their sequences may repair them: connect as that role"

@@ -1,6 +1,6 @@
 """The workers' addresses and the shards' tables, which a client needs to run statements on the shards.
 
-A layout may be outdated at any time. Every write therefore begins with the guard in alembic/sql/0036.sql.
+A layout may be outdated at any time. Every write therefore begins with the guard in alembic/sql/0038.sql.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from mesh_storage.messaging.due_cursor import build_poll
 from mesh_storage.postgres.statement import Row, Statement, Step
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 
-TESTED_MAJOR_VERSION = "13"
+TESTED_MAJOR_VERSIONS = ("13", "14")
 CITUS_VERSION = "SELECT extversion FROM pg_catalog.pg_extension WHERE extname = 'citus'"
 IDENTITY = Statement("SELECT mesh_session_identity()")
 _TABLES = "CAST('{mesh_messages, mesh_deliveries, mesh_delivery_lanes, mesh_outcomes, mesh_node_state}' AS regclass[])"
@@ -29,7 +29,8 @@ _SERIAL_COLUMN = f"""
 CLUSTER = Statement(
     f"""
     SELECT mesh_session_identity(), ({CITUS_VERSION}), ({_SERIAL_COLUMN}),
-        has_function_privilege(CAST(to_regproc('mesh_guard_shards') AS oid), 'EXECUTE')
+        has_function_privilege(CAST(to_regproc('mesh_guard_shards') AS oid), 'EXECUTE'),
+        (SELECT min(concat(nodename, ':', nodeport)) FROM pg_catalog.pg_dist_node WHERE noderole = 'unavailable')
     """
 )
 # A worker whose metadata is not synchronized would not learn that a shard has moved.
@@ -57,15 +58,6 @@ GUARD = Statement(
 )
 
 
-def check_citus_version(version: str) -> None:
-    """Raise `ConfigurationError` unless direct writes have been tested with this version of Citus."""
-    if version.partition(".")[0] != TESTED_MAJOR_VERSION:
-        raise ConfigurationError(
-            f"invalid setting 'citus_direct': it relies on the internals of Citus {TESTED_MAJOR_VERSION}, and the "
-            f"server has the untested version {version}; set citus_direct to false"
-        )
-
-
 class MissingShardError(Exception):
     """A table has no shard that may be used directly, for example because `distribute` has not moved it yet."""
 
@@ -91,8 +83,11 @@ class DirectLayout:
     """The workers and the shards' tables at one time, from the rows of `CLUSTER`, `WORKERS` and `SHARD_TABLES`."""
 
     def __init__(self, shard_map: ShardMap, cluster: Row, workers: list[Row], shard_tables: list[Row]) -> None:
-        identity, version, serial_column, has_guard = cluster
-        check_citus_version(version)
+        identity, version, serial_column, has_guard, clone = cluster
+        if version.partition(".")[0] not in TESTED_MAJOR_VERSIONS:
+            raise ConfigurationError(f"Citus has the untested version {version}; upgrade mesh_storage")
+        if clone is not None:
+            raise ConfigurationError(f"{clone} is registered as a clone or as unavailable; promote or remove it")
         if serial_column is not None:
             raise ConfigurationError(f"{serial_column} uses a sequence, which its shards lack; change its default")
         if not has_guard:

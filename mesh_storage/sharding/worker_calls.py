@@ -1,10 +1,10 @@
-"""Calls of the functions that run a batch or a poll on one Citus worker. alembic/sql/0032.sql defines them.
+"""Calls of the functions that run a batch or a poll for one Citus worker. alembic/sql/0032.sql defines them.
 
-Most calls return the same columns as the statement that they replace on a single server. Outside a transaction block,
-Citus delegates a call to the worker of the name `anchor`. Inside one, the coordinator routes the rows itself.
+Most calls return the same columns as the statement that they replace on a single server. Citus delegates a poll to the
+worker of the name `anchor`. The other functions run on the coordinator, and so take the locks that Citus's maintenance
+relies on.
 
 The functions repeat the rules of `messaging/sql/`, whose templates Citus can route only for one receiver at a time.
-That costs a cluster 4 times the CPU per command (benchmarks/distributed.py with MESH_STORAGE_AUTO_BATCH=false).
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ from mesh_storage.nodes.heartbeat_sql import NODE_STATES
 from mesh_storage.postgres.statement import Statement
 
 
-def _call(function: str, *, writes: bool = True, **types: str) -> Statement:
+def _call(function: str, table: str = "", *, writes: bool = True, **types: str) -> Statement:
     arguments = "".join(f", :{name}" for name in types)
     # Citus delegates a call only if its arguments are constants, so the arrays must not be wrapped in subqueries.
     sql = f"SELECT * FROM {function}(:anchor{arguments})"
     statement = Statement(sql, planned_by_length=True, anchor="text", **types)
     statement.writes = writes
+    if table:  # This passes the planner settings on to the workers.
+        statement.by_index = True
+        statement.tables = frozenset({table})
     return statement
 
 
@@ -30,6 +33,7 @@ GET_STATES = Statement(
 DELIVERY_NUMBERS = Statement("SELECT mesh_delivery_numbers(:count)", count="integer")
 SEND = _call(
     "mesh_worker_send",
+    "mesh_deliveries",
     wait_ms="integer",
     id="text[]",
     from_node="text[]",
@@ -44,12 +48,20 @@ SEND = _call(
 )
 CLAIM = _call(
     "mesh_worker_claim",
+    "mesh_deliveries",
     receiver="text[]",
     count="integer[]",
     lease="interval[]",
     attempts="bigint[]",
     largest="integer",
 )
-ACK = _call("mesh_worker_ack", wait_ms="integer", receiver="text[]", message_id="text[]", token="bigint[]")  # noqa: S106
+ACK = _call(
+    "mesh_worker_ack",
+    "mesh_deliveries",
+    wait_ms="integer",
+    receiver="text[]",
+    message_id="text[]",
+    token="bigint[]",  # noqa: S106
+)
 POLL = _call("mesh_worker_poll", writes=False, floor="timestamptz", receiver="text[]", limit="integer")
 """Returns no row if Citus could not delegate the call."""

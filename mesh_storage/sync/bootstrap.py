@@ -93,7 +93,6 @@ def _open(settings: Settings, *, create: bool, space: int) -> Server:
             local_parameters=local,
             replicas=tuple(map(Server, replicas)),
             replicas_in_order=in_order,
-            connects_to_workers=settings.citus_direct,
         )
     if settings.replica_url is not None:
         embedded.close()

@@ -9,7 +9,7 @@ from functools import partial
 import psycopg
 import pytest
 
-from mesh_storage import ConfigurationError, MeshStorageError
+from mesh_storage import MeshStorageError
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
 from tests.support.helpers import ids, listening, opened
@@ -182,10 +182,15 @@ def test_application_column_gets_its_default_from_a_sequence(cluster, caplog):
     assert "mesh_messages.audit" in warning.getMessage()
 
 
-def test_untested_major_version_is_refused(open_direct, monkeypatch):
-    monkeypatch.setattr("mesh_storage.sharding.direct_layout.TESTED_MAJOR_VERSION", "12")
-    with pytest.raises(ConfigurationError, match=r"citus_direct.*untested version 13"), open_direct():
-        pass
+def test_untested_major_version_uses_the_coordinator(cluster, open_direct, monkeypatch, caplog):
+    with open_direct() as storage:
+        assert eventually(lambda: storage.health().advice == ())
+    monkeypatch.setattr("mesh_storage.sharding.direct_layout.TESTED_MAJOR_VERSIONS", ("12",))
+    with open_direct() as storage, sent_to(*cluster.workers) as statements:
+        serve(storage, unique())
+        health = storage.health()
+    assert (statements, health.ok, len(list_warnings(caplog))) == ([], True, 1)
+    assert "untested version" in health.advice[0]
 
 
 def test_connections_to_a_worker_are_bounded_and_closed(cluster, open_direct):

@@ -88,9 +88,11 @@ def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_clust
 
         before = sql(owner_url, RESULTS)
         with opened(service_url, citus_direct=True) as storage:
+            assert storage.health().unmoved_results
             with running(lambda name, _: sent.append(answer(storage, name)), [unique() for _ in range(3)]):
                 (change,) = schema.distribute(owner_url).changes
             assert "0.3.0" in change
+            assert not storage.health().unmoved_results
             storage.messages.send_many(message("new") for _ in range(100))
             deliveries = storage.messages.claim("new", limit=100)
             wait_until_direct(old, lambda: storage.messages.ack(deliveries.pop(), result=b"ok"))
@@ -100,6 +102,9 @@ def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_clust
         assert {row[0] for row in moved} >= set(sent)
         assert sql(owner_url, ACCESS) == access
 
+        for revision in (schema.head(), "0037"):  # A later migration must not admit that release again.
+            schema.downgrade(revision, owner_url)
+            assert "too new" in release.run(service_url, "-c", "import mesh_storage as m; m.MeshStorage.open()")[1]
         schema.downgrade(HEAD, owner_url)
         assert set(sql(owner_url, RESULTS)) == moved
         assert sql(owner_url, ACCESS) == access

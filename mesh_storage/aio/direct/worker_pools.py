@@ -6,11 +6,11 @@ import logging
 import math
 import threading
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 from weakref import WeakSet
 
-from mesh_storage.aio.concurrency import join_owned, start, wait_at_most
+from mesh_storage.aio.concurrency import join_all, join_owned, start, wait_at_most
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio.postgres.shards import load_shard_map
@@ -59,7 +59,8 @@ class AsyncWorkerLink:
         self.layout = layout
         self._expire_layout = expire_layout
         self.is_verified = False
-        self._has_failed = False
+        self.problem: str | None = None
+        """The reason why the latest probe failed."""
         self._lock = threading.Lock()
         self._checked = WeakSet[object]()
         self._probe: Any = None
@@ -68,11 +69,11 @@ class AsyncWorkerLink:
     async def verify(self) -> bool:
         """Return whether to use the worker. One that has failed is probed in the background, without delaying calls."""
         with self._lock:
-            is_due = not self._has_failed or now() >= self._probed_at + _RETRY_S
+            is_due = self.problem is None or now() >= self._probed_at + _RETRY_S
             if is_due and (self._probe is None or self._probe.done()):
                 self._probed_at = now()
                 self._probe = start(self, self._run_probe)
-        if not self._has_failed and (remaining := self._probed_at + _PATIENCE_S - now()) > 0:
+        if self.problem is None and (remaining := self._probed_at + _PATIENCE_S - now()) > 0:
             await wait_at_most(self._probe, remaining)
         return self.is_verified
 
@@ -103,14 +104,14 @@ class AsyncWorkerLink:
                 await self.check_connection(transaction)
         except MeshStorageError as error:
             problem = str(error)
-        if problem is not None and not self._has_failed and not self.pool.closed:
+        if problem is not None and self.problem is None and not self.pool.closed:
             logger.warning(
                 "the worker %s cannot be reached directly, so its calls use the coordinator: %s",
                 self.pool.server.address,
                 problem,
                 extra={"event": "citus_direct", "worker": self.pool.server.address},
             )
-        self._has_failed = problem is not None
+        self.problem = problem
         self.is_verified = problem is None
 
 
@@ -123,7 +124,7 @@ class AsyncWorkerPools:
         changes = {"pool_size": size, "pool_timeout": _PATIENCE_S, "transaction_pooling": False}
         self._settings = settings.model_copy(update=changes)
         self._links: dict[tuple[int, WorkerAddress], AsyncWorkerLink] = {}
-        self._has_warned = False
+        self._problem: str | None = None
         self._start_empty()
         renew_after_fork(self)
 
@@ -140,6 +141,33 @@ class AsyncWorkerPools:
                     await self._refresh()
         link = self._by_worker.get(worker)
         return link if link is not None and (link.is_verified or await link.verify()) else None
+
+    async def list_fallbacks(self, seconds: float) -> tuple[str, ...]:
+        """Probe the workers for up to `seconds`, and return the reasons why calls use the coordinator."""
+        if not self._coordinator.is_distributed:
+            return ()
+        await wait_at_most(start(self, self._probe_all), seconds)
+        shards = self._coordinator.shard_map
+        if self._problem is not None or shards is None or self._refreshed_at == -math.inf:
+            return (self._problem,) if self._problem else ()
+        links = self._by_worker
+        unlinked = (shards.receivers.workers | shards.nodes.workers) - {0, *links}
+        return (
+            *(
+                f"{link.pool.server.address}: {link.problem or 'no response yet'}"
+                for link in links.values()
+                if not link.is_verified
+            ),
+            *(
+                f"the worker of group {worker} is inactive or has no synchronized metadata"
+                for worker in sorted(unlinked)
+            ),
+        )
+
+    async def _probe_all(self) -> None:
+        with suppress(MeshStorageError):  # The health check reports an unavailable coordinator itself.
+            await self.find(0)
+            await join_all([start(self, self.find, worker) for worker in self._by_worker], is_interrupted=False)
 
     async def take_numbers(self, count: int, *, fresh: bool) -> list[int]:
         """Return ascending sequence numbers for new deliveries. With `fresh`, they are higher than any earlier one."""
@@ -178,6 +206,7 @@ class AsyncWorkerPools:
         layout = await self._load_layout()
         links: dict[tuple[int, WorkerAddress], AsyncWorkerLink] = {}
         if layout is not None and not self._coordinator.closed:
+            self._problem = None
             for worker, address in layout.addresses.items():
                 link = self._links.get((worker, address)) or self._create_link(address, layout)
                 link.layout = layout
@@ -200,8 +229,8 @@ class AsyncWorkerPools:
         except MeshStorageError as error:
             if is_unavailable_or_timed_out(error) or isinstance(error, ClosedError):
                 raise
-            if not self._has_warned:
-                self._has_warned = True
+            if self._problem != str(error):
+                self._problem = str(error)
                 logger.warning(
                     "citus_direct is suspended, so all calls use the coordinator: %s",
                     error,

@@ -51,6 +51,7 @@ from mesh_storage.postgres.transaction.error_mapping import (
 from mesh_storage.postgres.transaction.options import (
     BEGIN,
     COMMIT,
+    COMMIT_ON_CITUS,
     NOTICES,
     RELAX_ONE,
     TransactionOptions,
@@ -579,6 +580,8 @@ class AsyncTransaction:
         connection = self.checkout.connection
         fence = self.checkout.options.fence
         sql = COMMIT[self.checkout.options.durability]
+        if self.checkout.pool.is_distributed and not self.options.read_only:
+            sql = COMMIT_ON_CITUS
         if connection.is_shared:
             sql = NOTICES + b"; " + sql
         # If the unit of work requires a lease, check that the lease is still held. The check runs even if the

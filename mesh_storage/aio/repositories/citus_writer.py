@@ -15,6 +15,7 @@ from mesh_storage.messaging.types import Delivery
 from mesh_storage.nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
 from mesh_storage.postgres.statement import Parameters, Row, Step
 from mesh_storage.sharding.shard_map import ShardMap
+from mesh_storage.sharding.worker_calls import DELIVERY_NUMBERS
 from mesh_storage.tables.insert_template import InsertTemplate
 
 
@@ -119,6 +120,8 @@ class AsyncCitusWriter(AsyncWriter):
         """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
         common = (options.get("key"), is_first, options["delay"], options["expires"])
         rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
+        if rows and (await self._load_shards()).has_functions:  # After a failover, this advances the sequence.
+            await self._transaction.execute(DELIVERY_NUMBERS, {"count": 0})
         queued = await self._insert(sql.QUEUE, rows)
         self._transaction.pool.delivery_numbers.discard()
         return queued

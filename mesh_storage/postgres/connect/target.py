@@ -29,8 +29,6 @@ class Server:
     """Whether this stands for a bundled server that has not been started yet."""
     is_distributed: bool = False
     """Whether the schema check found a database that is distributed with Citus."""
-    connects_to_workers: bool = False
-    """The setting `citus_direct`, for which the schema check also checks the version of Citus."""
 
     def as_distributed(self) -> Server:
         """Return this server with the session parameters that Citus needs."""

@@ -90,6 +90,17 @@ BEGIN_READ_WRITE = _build_begin(None, read_only=False)
 BEGIN_READ_ONLY = _build_begin(None, read_only=True)
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL for a commit, keyed by durability."""
+COMMIT_ON_CITUS = (
+    b"DO $$ BEGIN IF pg_current_xact_id_if_assigned() IS NOT NULL THEN"
+    b" IF has_table_privilege(to_regclass('mesh_consensus_entries'), 'DELETE') THEN"
+    b" DELETE FROM mesh_consensus_entries WHERE ctid = '(0,0)'; END IF; END IF; END $$; COMMIT"
+)
+"""The commit of a distributed database, which is atomic with tables that Citus does not know.
+
+Citus commits a single worker before the coordinator, unless the transaction also modified one of Citus's local tables.
+If the coordinator has written anything, a DELETE of no row therefore requests a two-phase commit. That commit is never
+relaxed, because the coordinator could then lose its part after the workers have committed theirs.
+"""
 NOTICES = b"SET LOCAL client_min_messages = notice"
 """Statement that resets `client_min_messages`, so that the client receives any warnings from the COMMIT.
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from mesh_storage.models import table_names
 from mesh_storage.schema import table_lookup
-from mesh_storage.schema.migrations import frozen_sql
+from mesh_storage.schema.migrations import compatibility, frozen_sql
 from mesh_storage.schema.sql_helpers import Driver, literals, quoted, rows, value
 from mesh_storage.schema.triggers.library_tables import (
     DELIVERIES,
@@ -193,6 +193,8 @@ def _distribution_steps(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     if NODE_STATES in catalog.left:
         dropped = (f"DROP TRIGGER IF EXISTS {trigger} ON {name(NODE_STATES)}" for trigger in OF_NODE_STATES)
         yield (*dropped, _create("create_distributed_table", name(NODE_STATES), "node_id", "none"))
+    if OUTCOMES in catalog.left:
+        yield (compatibility.REQUIRE_MOVED_RESULTS.format(name(table_names.VERSION_TABLE)),)
     for table in COPIED_ONLINE:
         if table in catalog.left:
             yield (_create("create_distributed_table_concurrently", name(table), COLUMNS[table], name(DELIVERIES)),)

@@ -48,6 +48,13 @@ _GRANTEES = """
         CASE WHEN is_grantable THEN ' WITH GRANT OPTION' ELSE '' END
     FROM pg_class, aclexplode(relacl) WHERE pg_class.oid = %s
 """
+MOVED_RESULTS_SINCE = "0036"
+"""The head revision of the first release that works after `distribute` has moved the results to the workers."""
+HAS_MOVED_RESULTS = (
+    "EXISTS (SELECT FROM pg_catalog.pg_dist_partition "
+    "WHERE logicalrelid = to_regclass('mesh_outcomes') AND partmethod = 'h')"
+)
+REQUIRE_MOVED_RESULTS = f"UPDATE {{}} SET version_num = greatest(version_num, '{MOVED_RESULTS_SINCE}')"
 REVERTING = f"COMMENT ON TABLE {REVISION_TABLE} IS 'a downgrade has begun'"
 """Marks the database while a downgrade is in progress, because its current revision may be partly reverted."""
 REVERTED = f"COMMENT ON TABLE {REVISION_TABLE} IS NULL"
@@ -98,6 +105,11 @@ def write_oldest_release(revision: str | None) -> Iterator[str]:
     yield f"DELETE FROM {VERSION_TABLE}"
     if revision is not None:
         yield f"INSERT INTO {VERSION_TABLE} VALUES ('{oldest_release(revision)}')"
+    if revision is not None and revision >= MOVED_RESULTS_SINCE:
+        yield (
+            "DO $do$ BEGIN IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN "
+            f"IF {HAS_MOVED_RESULTS} THEN {REQUIRE_MOVED_RESULTS.format(VERSION_TABLE)}; END IF; END IF; END $do$"
+        )
 
 
 def rename_version_table(connection: sqlalchemy.Connection, location: Location) -> None:

@@ -7,9 +7,9 @@ import re
 from mesh_storage.schema.deploy import head, script_location
 
 WORKER_FUNCTIONS = "0032"
-"""The revision that has the current definitions of the functions that run batches on Citus workers."""
+"""The revision that creates the functions for batches and polls on Citus."""
 SHARD_GUARD = "0036"
-"""The revision that has the current definition of the guard for direct writes to shards."""
+"""The revision that creates the guard for direct writes to shards."""
 DELIVERY_HINT = "0035"
 """The revision that has the current definition of the function that wakes the long polls of all tenants."""
 _FUNCTION = re.compile(r"CREATE OR REPLACE FUNCTION (\w+)")
@@ -32,7 +32,9 @@ def read(revision: str, part: str) -> list[str]:
 
 def read_current(revision: str) -> list[str]:
     """Return the statements that define a revision's functions as the head revision has them."""
-    return read(revision, "upgrade") + (read("0038", "upgrade") if revision == WORKER_FUNCTIONS else [])
+    return read(revision, "upgrade") + read(
+        "0038", {WORKER_FUNCTIONS: "functions", SHARD_GUARD: "guard"}.get(revision, "")
+    )
 
 
 def read_triggers(revision: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""In a distributed database, give the functions that run on workers the library's planner settings."""
+"""In a distributed database, protect batches from Citus's maintenance, and ordering keys from a failover."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -10,10 +10,12 @@ oldest_release = "0028"
 def upgrade() -> None:
     """Alter the functions on all servers. They exist only in a distributed database."""
     ops.set_short_lock_timeout()
-    ops.run_frozen(revision, "upgrade")
+    ops.run_frozen(revision, "functions")
+    ops.run_frozen(revision, "guard")
 
 
 def downgrade() -> None:
-    """Define the functions again without the settings."""
+    """Restore the earlier definitions."""
     ops.set_short_lock_timeout()
     ops.run_frozen("0032", "upgrade")
+    ops.run_frozen("0036", "upgrade")
