@@ -93,3 +93,30 @@ BEGIN
         END
     $body$, namespace || '.mesh_node_state', namespace || '.mesh_deliveries'));
 END $do$
+
+-- part: commit
+DO $do$
+BEGIN
+    IF pg_catalog.to_regclass('pg_catalog.pg_dist_partition') IS NULL THEN
+        RETURN;
+    END IF;
+    IF NOT EXISTS (SELECT FROM pg_catalog.pg_dist_partition WHERE logicalrelid = 'mesh_consensus_log_stale'::regclass) THEN
+        RETURN;
+    END IF;
+    PERFORM pg_catalog.set_config('citus.multi_shard_modify_mode', 'sequential', true);
+
+    -- Citus commits a single worker before the coordinator, unless the transaction has also modified one of Citus's
+    -- local tables. A DELETE of no row counts. It runs as the owner, so that atomicity depends on no privilege.
+    EXECUTE format(
+        'CREATE OR REPLACE FUNCTION mesh_require_two_phases() RETURNS void LANGUAGE plpgsql SECURITY DEFINER '
+        'SET search_path = pg_catalog, pg_temp AS %L',
+        format($body$BEGIN EXECUTE $$DELETE FROM %I.mesh_consensus_log_stale WHERE ctid = '(0,0)'$$; END$body$, current_schema())
+    );
+    GRANT EXECUTE ON FUNCTION mesh_require_two_phases() TO PUBLIC;
+END $do$
+
+-- part: downgrade
+DO $do$
+BEGIN
+    DROP FUNCTION IF EXISTS mesh_require_two_phases;
+END $do$

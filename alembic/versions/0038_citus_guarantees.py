@@ -1,4 +1,4 @@
-"""In a distributed database, protect batches from Citus's maintenance, and ordering keys from a failover."""
+"""On Citus, keep commits atomic, batches safe during maintenance, and keys ordered after a failover."""
 
 from mesh_storage.schema.migrations import ops
 
@@ -12,6 +12,7 @@ def upgrade() -> None:
     ops.set_short_lock_timeout()
     ops.run_frozen(revision, "functions")
     ops.run_frozen(revision, "guard")
+    ops.run_frozen(revision, "commit")
 
 
 def downgrade() -> None:
@@ -19,3 +20,4 @@ def downgrade() -> None:
     ops.set_short_lock_timeout()
     ops.run_frozen("0032", "upgrade")
     ops.run_frozen("0036", "upgrade")
+    ops.run_frozen(revision, "downgrade")

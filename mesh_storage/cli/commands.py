@@ -33,7 +33,7 @@ from mesh_storage.postgres.connect.client_timeouts import response_timeout
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution, downgrading, repairing, roles, table_lookup
 from mesh_storage.schema.sql_helpers import translated
-from mesh_storage.settings import Settings
+from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.bootstrap import opened
 from mesh_storage.sync.postgres import engine
 from mesh_storage.sync.storage import MeshStorage
@@ -59,12 +59,13 @@ def exit_of(error: MeshStorageError) -> Exit:
     return Exit.UNAVAILABLE if isinstance(error, UnavailableError | StorageTimeoutError) else Exit.FAILED
 
 
-def _storage(server: Server) -> MeshStorage:
+def _storage(server: Server, url: str | None = None) -> MeshStorage:
     """Create a `MeshStorage` for a server that is already open.
 
     Unlike `open`, this function never deploys the schema. Closing the storage does not close the server.
+    `url` supplies the credentials for Citus workers.
     """
-    return MeshStorage(Settings(), replace(server, embedded=None))
+    return MeshStorage(settings_of(url, None), replace(server, embedded=None))
 
 
 def _locate_tables(server: Server) -> table_lookup.Location:
@@ -74,8 +75,8 @@ def _locate_tables(server: Server) -> table_lookup.Location:
         return table_lookup.locate(connection)
 
 
-def _health(_options: argparse.Namespace, server: Server) -> Answer:
-    with _storage(server) as storage:
+def _health(options: argparse.Namespace, server: Server) -> Answer:
+    with _storage(server, options.url) as storage:
         health = storage.health()
     fields = {
         "ok": health.ok,

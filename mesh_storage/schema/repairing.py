@@ -76,7 +76,7 @@ def repair(url: str | Settings | None = None) -> tuple[str, ...]:
     timeouts as a migration.
 
     Returns:
-        The objects that were missing or disabled, in the format of `Health.broken`.
+        The objects that were missing or disabled, in the format of `Health.broken`, and any other repairs.
 
     Raises:
         ConfigurationError: A setting is invalid, or the current role does not own the tables.

@@ -134,7 +134,7 @@ class Settings(_Checked):
     docs/semantics.md."""
     citus_direct: bool = False
     """Whether batched calls and long polls connect to the Citus workers, instead of passing through the coordinator.
-    It requires Citus 13, and has no effect unless the database is distributed. See docs/citus.md."""
+    It has no effect unless the database is distributed with Citus 13 or 14. See docs/citus.md."""
     slow_unit_of_work: Seconds = default_seconds(1.0)
     """Threshold in seconds for logging slow units of work; 0 to disable."""
 

@@ -87,7 +87,7 @@ class DirectLayout:
         if version.partition(".")[0] not in TESTED_MAJOR_VERSIONS:
             raise ConfigurationError(f"Citus has the untested version {version}; upgrade mesh_storage")
         if clone is not None:
-            raise ConfigurationError(f"{clone} is registered as a clone or as unavailable; promote or remove it")
+            raise ConfigurationError(f"{clone} is registered as a clone or as unavailable; see docs/citus.md")
         if serial_column is not None:
             raise ConfigurationError(f"{serial_column} uses a sequence, which its shards lack; change its default")
         if not has_guard:

@@ -23,13 +23,13 @@ FEATURES = Statement(
     """
     SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, bool_and(
         has_function_privilege(CAST(to_regproc('mesh_' || name) AS oid), 'EXECUTE') IS TRUE
-    ) FROM unnest(ARRAY[
+    ), has_function_privilege(CAST(to_regproc('mesh_delivery_numbers') AS oid), 'EXECUTE') IS TRUE FROM unnest(ARRAY[
         'worker_write_states', 'worker_send', 'worker_claim', 'worker_ack', 'worker_poll',
         'delivery_numbers', 'limit_lock_waits'
     ]) AS name
     """
 )
-"""Selects whether Citus is installed, and whether the role may call the worker functions."""
+"""Selects whether Citus is installed, and whether the role may call the worker functions and draw numbers."""
 SHARDS = Statement(
     """
     SELECT logicalrelid = CAST('mesh_node_state' AS regclass), CAST(shardminvalue AS integer), shardid, min(groupid)
@@ -72,9 +72,10 @@ class Placement:
 class ShardMap:
     """The shards of a distributed database at one time."""
 
-    def __init__(self, rows: list[Row], *, has_functions: bool) -> None:
+    def __init__(self, rows: list[Row], *, has_functions: bool, has_numbers: bool = False) -> None:
         self.receivers = Placement([row for row in rows if not row[0]])
         """The placement of messages, deliveries and ordering groups."""
         self.nodes = Placement([row for row in rows if row[0]])
         """The placement of node states."""
         self.has_functions = has_functions
+        self.has_numbers = has_numbers

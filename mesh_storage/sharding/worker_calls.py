@@ -15,7 +15,7 @@ from mesh_storage.postgres.statement import Statement
 
 def _call(function: str, table: str = "", *, writes: bool = True, **types: str) -> Statement:
     arguments = "".join(f", :{name}" for name in types)
-    # Citus delegates a call only if its arguments are constants, so the arrays must not be wrapped in subqueries.
+    # Citus delegates a poll only if its arguments are constants, so the arrays must not be wrapped in subqueries.
     sql = f"SELECT * FROM {function}(:anchor{arguments})"
     statement = Statement(sql, planned_by_length=True, anchor="text", **types)
     statement.writes = writes

@@ -11,6 +11,7 @@ import pytest
 
 from mesh_storage import MeshStorageError
 from tests.citus.cluster import message, sql, unique
+from tests.docs.conftest import run
 from tests.support.both_apis import opener
 from tests.support.helpers import ids, listening, opened
 from tests.support.processes import eventually, holds_in_a_child
@@ -245,3 +246,10 @@ def test_plans_for_empty_shards_read_few_rows_once_the_shards_are_large(new_clus
             sessions = "SELECT pid FROM pg_stat_activity WHERE application_name = %s"
             assert eventually(lambda: not admin.execute(sessions, [name]).fetchall())  # A session reports at its end.
             assert 0 < admin.execute(read).fetchone()[0] < 1000
+
+
+def test_health_command_reaches_the_workers_with_the_given_url(cluster):
+    command = ("python", "-m", "mesh_storage", "health", "--url", cluster.url(username=cluster.service))
+    status, output = run(*command, MESH_STORAGE_CITUS_DIRECT="true")
+    assert status == 0
+    assert "cannot be reached" not in output

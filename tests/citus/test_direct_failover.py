@@ -34,7 +34,10 @@ def test_repair_frees_stuck_keys_in_send_order(cluster, storage):
             storage.messages.send(message(receiver, name), key="k")
     sql(cluster.url(), "UPDATE mesh_deliveries SET seq = -seq WHERE state = 'waiting' AND receiver <> 'sound'")
     assert drain(storage, "stranded") == ["a"]
+    storage.messages.send(message("stranded", "d"), key="k")
+    for table in ("mesh_deliveries", "mesh_delivery_lanes"):  # The owner has no tenant.
+        sql(cluster.url(), f"ALTER TABLE {table} ADD tenant text NOT NULL DEFAULT 'red'")
+        sql(cluster.url(), f"ALTER TABLE {table} ALTER tenant DROP DEFAULT")
     repaired = schema.repair(cluster.url(username=cluster.migrator))
     assert repaired == ("ordering key 'k' of 'doomed'", "ordering key 'k' of 'stranded'")
-    storage.messages.send(message("stranded", "d"), key="k")
     assert ["".join(drain(storage, name)) for name in ("stranded", "doomed", "sound")] == ["bcd", "abc", "abc"]

@@ -129,7 +129,7 @@ class AsyncBatchQueue:
         with self._lock:
             taken = [self._waiting.popitem(last=False)[0] for _ in range(self._choose_size())]
             calls = [call for call in taken if not call.is_done]
-            # Several calls for one key need a transaction block, in which Citus does not delegate to a worker.
+            # Several calls for one key run in rounds, which the batches of Citus workers do not support.
             room = MAX_BATCH_SIZE if self._route is None else 0
             for first in [call for call in calls if call.key is not None and len(self._keys.calls(call.key)) > 1]:
                 followers = self._keys.followers(first, room)

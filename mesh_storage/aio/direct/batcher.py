@@ -245,8 +245,8 @@ class AsyncBatcher:
     def _new_queue(self, call: AsyncCall, given: TransactionOptions, worker: int | None) -> AsyncBatchQueue:
         """Create a queue. Calls with a timeout have a separate queue, whose batches end with their last deadline."""
         writes = call.operation.writes
-        # In autocommit mode, a claim that is given up at its deadline could leave leases that no caller holds. Citus
-        # delegates only in autocommit mode, so a worker's batch outlives its callers' deadlines instead.
+        # In autocommit mode, a claim that is given up at its deadline could leave leases that no caller holds. A Citus
+        # worker's batch outlives its callers' deadlines instead.
         may_leak = given.timeout is not None and call.operation.drains_queue and worker is None
         autocommit = writes and given.autocommit and not may_leak
         direct = self._workers if writes else None

@@ -159,7 +159,7 @@ class AsyncWorkerPools:
                 if not link.is_verified
             ),
             *(
-                f"the worker of group {worker} is inactive or has no synchronized metadata"
+                f"the worker of group {worker} has no current metadata; run citus_activate_node"
                 for worker in sorted(unlinked)
             ),
         )

@@ -31,8 +31,8 @@ async def load_shard_map(transaction: AsyncTransaction) -> ShardMap | None:
         return None
     pool = transaction.pool
     if pool.shard_map is None or now() >= pool.shard_map_expires_at:
-        ((has_citus, has_functions),) = await transaction.fetch_all(FEATURES)
+        ((has_citus, has_functions, has_numbers),) = await transaction.fetch_all(FEATURES)
         rows = await transaction.fetch_all(SHARDS) if has_citus else []
-        pool.shard_map = ShardMap(rows, has_functions=has_functions)
+        pool.shard_map = ShardMap(rows, has_functions=has_functions, has_numbers=has_numbers)
         pool.shard_map_expires_at = now() + _MAX_AGE_S
     return pool.shard_map

@@ -120,7 +120,7 @@ class AsyncCitusWriter(AsyncWriter):
         """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
         common = (options.get("key"), is_first, options["delay"], options["expires"])
         rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
-        if rows and (await self._load_shards()).has_functions:  # After a failover, this advances the sequence.
+        if rows and (await self._load_shards()).has_numbers:  # After a failover, this advances the sequence.
             await self._transaction.execute(DELIVERY_NUMBERS, {"count": 0})
         queued = await self._insert(sql.QUEUE, rows)
         self._transaction.pool.delivery_numbers.discard()

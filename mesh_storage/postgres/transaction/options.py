@@ -91,15 +91,12 @@ BEGIN_READ_ONLY = _build_begin(None, read_only=True)
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL for a commit, keyed by durability."""
 COMMIT_ON_CITUS = (
-    b"DO $$ BEGIN IF pg_current_xact_id_if_assigned() IS NOT NULL THEN"
-    b" IF has_table_privilege(to_regclass('mesh_consensus_entries'), 'DELETE') THEN"
-    b" DELETE FROM mesh_consensus_entries WHERE ctid = '(0,0)'; END IF; END IF; END $$; COMMIT"
+    b"DO $$ BEGIN IF pg_current_xact_id_if_assigned() IS NOT NULL AND to_regproc('mesh_require_two_phases') IS NOT NULL"
+    b" THEN PERFORM mesh_require_two_phases(); END IF; END $$; COMMIT"
 )
-"""The commit of a distributed database, which is atomic with tables that Citus does not know.
+"""The commit of a distributed database. It has two phases if the coordinator has written to any table.
 
-Citus commits a single worker before the coordinator, unless the transaction also modified one of Citus's local tables.
-If the coordinator has written anything, a DELETE of no row therefore requests a two-phase commit. That commit is never
-relaxed, because the coordinator could then lose its part after the workers have committed theirs.
+It is never relaxed, because the coordinator could then lose its part after the workers have committed theirs.
 """
 NOTICES = b"SET LOCAL client_min_messages = notice"
 """Statement that resets `client_min_messages`, so that the client receives any warnings from the COMMIT.

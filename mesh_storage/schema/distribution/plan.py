@@ -118,6 +118,8 @@ def steps_of(catalog: Catalog) -> Iterable[tuple[str, ...]]:
     for table in (*LOCAL, OUTCOMES):  # Until the results have moved, they must commit atomically with the deliveries.
         if table in catalog.oids and catalog.oids[table] not in (catalog.methods or {}):
             yield (_add_local(catalog.name(table)),)
+    if not value(catalog.connection, "SELECT to_regproc(%s)", catalog.name("mesh_require_two_phases")):
+        yield _script(catalog, "create the function for atomic commits", *frozen_sql.read(*frozen_sql.ATOMIC_COMMIT))
     yield from _distribution_steps(catalog)
     for table in COLUMNS:
         # After a table is distributed, its original rows remain on the coordinator and must be truncated.

@@ -12,6 +12,9 @@ SHARD_GUARD = "0036"
 """The revision that creates the guard for direct writes to shards."""
 DELIVERY_HINT = "0035"
 """The revision that has the current definition of the function that wakes the long polls of all tenants."""
+ATOMIC_COMMIT = ("0038", "commit")
+"""The revision and the part that define the function which requests a two-phase commit."""
+_CHANGED_BY = {WORKER_FUNCTIONS: [("0038", "functions"), ATOMIC_COMMIT], SHARD_GUARD: [("0038", "guard")]}
 _FUNCTION = re.compile(r"CREATE OR REPLACE FUNCTION (\w+)")
 _FIRST_WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
 _TRIGGER_PARTS = {
@@ -32,9 +35,8 @@ def read(revision: str, part: str) -> list[str]:
 
 def read_current(revision: str) -> list[str]:
     """Return the statements that define a revision's functions as the head revision has them."""
-    return read(revision, "upgrade") + read(
-        "0038", {WORKER_FUNCTIONS: "functions", SHARD_GUARD: "guard"}.get(revision, "")
-    )
+    changes = [sql for part in _CHANGED_BY.get(revision, ()) for sql in read(*part)]
+    return read(revision, "upgrade") + changes
 
 
 def read_triggers(revision: str) -> list[str]:
