@@ -40,6 +40,12 @@ BEGIN
         END
     $body$, quote_ident(current_schema()) || '.mesh_deliveries', pg_get_serial_sequence('mesh_deliveries', 'seq')));
 
+    -- A result is listed only if its token is not older than its message, which a worker's faster clock may have dated.
+    EXECUTE replace(
+        pg_get_functiondef('mesh_worker_claim'::regproc), 'token + 1, first_token)',
+        'token + 1, first_token, (extract(epoch FROM message.created_at) * 1000000)::bigint + 1)'
+    );
+
     PERFORM create_distributed_function(name::regproc::oid::regprocedure)
     FROM unnest(ARRAY['mesh_worker_write_states', 'mesh_worker_send', 'mesh_worker_claim', 'mesh_worker_ack']) AS name;
 END $do$

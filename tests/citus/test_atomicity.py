@@ -15,8 +15,9 @@ from tests.support.processes import eventually
 MESSAGES = 600
 
 
+@pytest.mark.parametrize("propagation", ["none", "local"])
 @pytest.mark.parametrize("durability", ["strict", "relaxed"])
-def test_commit_that_fails_on_the_coordinator_sends_no_message(cluster, storage, durability):
+def test_commit_that_fails_on_the_coordinator_sends_no_message(cluster, storage, durability, propagation):
     table = unique()
     sql(cluster.url(), f"CREATE TABLE {table} (seen int); GRANT ALL ON {table} TO PUBLIC")
     charge = text(f"INSERT INTO {table} SELECT count(*) FROM {table}")
@@ -24,6 +25,7 @@ def test_commit_that_fails_on_the_coordinator_sends_no_message(cluster, storage,
     with ExitStack() as winner:
         winner.enter_context(begin()).session.execute(charge)
         with pytest.raises(SerializationError), begin() as loser:
+            loser.session.execute(text(f"SET LOCAL citus.propagate_set_commands = '{propagation}'"))  # As tenants do.
             loser.session.execute(charge)
             sent = loser.messages.send(message("gw"))
             winner.close()

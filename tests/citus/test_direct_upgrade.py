@@ -1,5 +1,7 @@
 """Upgrade a database that version 0.3.0 distributed, move its results to the workers, and go back."""
 
+import pytest
+
 from mesh_storage import schema
 from tests.citus.cluster import message, sql, unique
 from tests.citus.test_batches import running
@@ -63,6 +65,8 @@ def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_clust
         sent.extend([f"{name}-batched", name])
 
     with new_cluster() as old:
+        if not sql(old.url(), "SHOW citus.version")[0][0].startswith("13."):
+            pytest.skip("version 0.3.0 cannot remove expired deliveries on Citus 14")
         owner_url = old.url(username=old.migrator)
         service_url = old.url(username=old.service)
         for arguments in (["upgrade"], ["roles", "--service", old.service, "--apply"], ["distribute"]):

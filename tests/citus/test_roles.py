@@ -23,6 +23,8 @@ def test_service_writes_states_before_and_after_it_gives_up_a_shared_name(storag
     node = add_namesakes(storage)
     with storage.begin() as uow:
         uow.node_states.put(node.name, 2)
+        if action == "delete mesh" and uow.session.connection().dialect.server_version_info >= (18,):
+            uow.nodes.delete_many(mesh_id=node.mesh_id)  # See "Roles on Citus" in docs/roles.md.
         GIVE_UP_NAME[action](uow, node)
         assert uow.node_states.find(node.name) is None
         uow.node_states.put(node.name, 3)

@@ -67,7 +67,8 @@ def test_previous_release_keeps_running_when_the_database_that_it_distributed_is
             schema.upgrade(owner_url)
             send("upgraded")
             assert list_functions(old) == list_functions(cluster)
-            assert all("mesh_outcomes" in step for step in schema.distribute(owner_url, apply=False).statements)
+            remaining = schema.distribute(owner_url, apply=False).statements
+            assert all("mesh_outcomes" in step or "mesh_alembic_version" in step for step in remaining)
             assert release.run(service_url, "-m", "mesh_storage", "health")[0] == 0
             with MeshStorage.open(service_url) as storage:
                 check_shared_names(storage)

@@ -582,7 +582,7 @@ class AsyncTransaction:
         sql = COMMIT[self.checkout.options.durability]
         if self.checkout.pool.is_distributed and not self.options.read_only:
             sql = COMMIT_ON_CITUS
-        if connection.is_shared:
+        elif connection.is_shared:
             sql = NOTICES + b"; " + sql
         # If the unit of work requires a lease, check that the lease is still held. The check runs even if the
         # transaction has executed no statement.

@@ -41,6 +41,7 @@ def _discard(condition: str, *, several: bool) -> str:
     """
     lane = f"SELECT true FROM mesh_delivery_lanes AS lane WHERE {is_lane('found', several=several)}"
     is_unchanged = "d.token = permitted.token AND d.available_at = permitted.available_at"
+    # Citus 14.0.1 corrupts a row comparison with NOT IN, so the statement compares arrays.
     return f"""
         WITH found AS MATERIALIZED (
             SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
@@ -65,7 +66,7 @@ def _discard(condition: str, *, several: bool) -> str:
             )
         )
         DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {is_delivery("lease", several=several)}
-        AND (lease.key IS NULL OR (lease.receiver, lease.key) NOT IN (SELECT receiver, key FROM blocked))
+        AND (lease.key IS NULL OR ARRAY[lease.key, lease.receiver] NOT IN (SELECT ARRAY[key, receiver] FROM blocked))
         RETURNING {REMOVED}
     """
 

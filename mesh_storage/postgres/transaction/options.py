@@ -91,12 +91,14 @@ BEGIN_READ_ONLY = _build_begin(None, read_only=True)
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL for a commit, keyed by durability."""
 COMMIT_ON_CITUS = (
-    b"DO $$ BEGIN IF pg_current_xact_id_if_assigned() IS NOT NULL AND to_regproc('mesh_require_two_phases') IS NOT NULL"
+    b"DO $$ BEGIN PERFORM set_config('client_min_messages', 'notice', true);"
+    b" IF pg_current_xact_id_if_assigned() IS NOT NULL AND to_regproc('mesh_require_two_phases') IS NOT NULL"
     b" THEN PERFORM mesh_require_two_phases(); END IF; END $$; COMMIT"
 )
 """The commit of a distributed database. It has two phases if the coordinator has written to any table.
 
-It is never relaxed, because the coordinator could then lose its part after the workers have committed theirs.
+It is never relaxed, because the coordinator could then lose its part after the workers have committed theirs. It must
+contain no SET LOCAL, because Citus may then pass the whole string on to the workers, including the COMMIT.
 """
 NOTICES = b"SET LOCAL client_min_messages = notice"
 """Statement that resets `client_min_messages`, so that the client receives any warnings from the COMMIT.
