@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from tests.support.schema_helpers import Connection
 
-_STEP = re.compile(r"(?:-- |SET LOCAL search_path|CREATE|ALTER|DROP|SELECT (?:create_|citus_|truncate_))")
+_STEP = re.compile(r"(?:-- |SET LOCAL search_path|UPDATE|CREATE|ALTER|DROP|SELECT (?:create_|citus_|truncate_))")
 _MADE = re.compile(r"SELECT (create_distributed_table|citus_add_local|truncate_local)\w*\('\"public\".\"(\w+)\"'")
 _LIMITS = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout")
 
@@ -47,6 +47,8 @@ class Citus:
         }
         if query.startswith("-- create the worker functions"):
             return "CREATE FUNCTION mesh_worker_poll() RETURNS int RETURN 1"
+        if query.startswith("-- create the function for atomic commits"):
+            return "CREATE FUNCTION mesh_require_two_phases() RETURNS int RETURN 1"
         if query.startswith("-- create the shard guard"):
             names = ("mesh_guard_shards", "mesh_session_identity")
             return "; ".join(f"CREATE FUNCTION {name}() RETURNS int RETURN 1" for name in names)
