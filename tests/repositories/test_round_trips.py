@@ -247,6 +247,7 @@ def test_preparing_statement_adds_no_round_trip(opened: Opener, wire: Wire) -> N
     assert trips == [1] * 10
 
 
+@pytest.mark.one_server  # On Citus, further statements pass the planner settings on to the workers.
 def test_consume_and_maintain_take_expected_round_trips(opened: Opener, wire: Wire) -> None:
     stop = Event()
 
