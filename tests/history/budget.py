@@ -10,7 +10,7 @@ _LINEAR_GROWTH = SIZES[1] / SIZES[0]
 
 
 class Reads(NamedTuple):
-    """What the server has read from one table or index."""
+    """The rows and blocks read from one table or index."""
 
     table: str = ""
     rows: int = 0

@@ -1,4 +1,4 @@
-"""What a database has been through. Each history leaves statistics and empty tables, which the test then fills."""
+"""The histories of a database. Each history leaves statistics and empty tables, which the test then fills."""
 
 from functools import partial
 

@@ -15,7 +15,7 @@ mesh_storage_url = reusable_database.mesh_storage_url
 
 
 def add_nodes(storage, *names):
-    """Add each node to a mesh of its own."""
+    """Add each node to a separate mesh."""
     meshes = storage.meshes.add_many(Mesh(name=f"mesh-{number}") for number in range(len(names)))
     pairs = zip(names, meshes, strict=True)
     return storage.nodes.add_many(Node(name=name, ip_address="192.0.2.1", mesh_id=mesh.id) for name, mesh in pairs)

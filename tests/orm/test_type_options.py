@@ -82,7 +82,7 @@ CASES = [
 
 
 def observe(storage, column_type, values, *, is_key, by_session):
-    """Write the values with each kind of statement, and return what is stored and what is read back."""
+    """Write the values with each kind of statement, and return the stored and the loaded values."""
 
     class Base(orm.DeclarativeBase):
         pass

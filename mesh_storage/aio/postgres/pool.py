@@ -315,7 +315,7 @@ class AsyncPool:
         self._loop = running_loop()
 
     def _can_avoid_provider(self) -> bool:
-        """Return whether the password provider holds up new connections, while the pool has open ones."""
+        """Return whether the password provider blocks new connections, while the pool has open ones."""
         source: passwords.PasswordSource | None = self._connect_arguments.get(passwords.SOURCE)
         return source is not None and source.is_stalled and bool(self._lent or self._idle)
 
