@@ -58,7 +58,9 @@ test: install ## Run the quick tests, or selected tests: make test T=tests/backu
 
 test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
 	@echo "This takes about 30 minutes on two cores."
-	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'slow or extended'
+	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'slow or extended' --ignore tests/chaos
+	@# These tests check the library's time limits, so they must not compete with more workers than there are cores.
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended' tests/chaos
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
 	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow tests/embedded $(SERVER_TESTS)
