@@ -41,8 +41,8 @@ _UPGRADE = (
 def script_location() -> Path:
     """Return the migrations directory, which is inside the installed package or next to the package in a checkout."""
     package = Path(__file__).parent.parent
-    candidates = (package / "alembic", package.parent / "alembic")  # A Windows checkout may have no symbolic link.
-    return next(path.resolve() for path in candidates if (path / "env.py").exists())
+    candidates = (package.parent / "alembic", package / "alembic")  # A copy of a checkout may have lost its link.
+    return next(path.resolve() for path in candidates if (path / "sql" / "0010.sql").exists())
 
 
 @functools.cache

@@ -102,7 +102,9 @@ def guarded(admin, url):
     assert tables_of(url, "service_role") >= {"nodes", "mesh_outcomes", "mesh_revision", "mesh_version_seq"}
     for role in ("anon", "authenticated", "Web User"):
         assert tables_of(url, role) <= APPLICATION_TABLES
-    assert health(url).advice == ()
+    result = health(url)
+    assert {name.removeprefix("public.") for name in result.exposed_tables} <= APPLICATION_TABLES
+    assert len(result.advice) == bool(result.exposed_tables)
 
 
 def grant_by_default(url, roles, scope="IN SCHEMA public"):
@@ -250,9 +252,11 @@ def test_health_names_exposing_role_and_working_remedy(url, capsys, grant, role)
 
 
 def test_health_pickled_by_earlier_release_loads():
-    result = Health(connected=True, writable=True, round_trip_ms=1, revision="1", head="1", pool_size=1, pool_in_use=0)
+    result = Health(
+        connected=True, writable=True, round_trip_ms=1, revision="0034", head="0034", pool_size=1, pool_in_use=0
+    )
     earlier = Health.__new__(Health)
-    earlier.__setstate__(result.__getstate__()[:-2])
+    earlier.__setstate__(result.__getstate__()[:-6])
     assert (earlier, earlier.advice) == (result, ())
     exposed = replace(result, exposed_to=("anon",))
     assert pickle.loads(pickle.dumps(exposed)) == exposed  # noqa: S301

@@ -32,7 +32,7 @@ from mesh_storage.messaging.sql.purge import PURGE
 from mesh_storage.messaging.sql.settle import SEVERAL_RECEIVERS
 from mesh_storage.models import table_names
 from mesh_storage.models.base import Base
-from mesh_storage.nodes import heartbeat_sql
+from mesh_storage.nodes import heartbeat_sql, removal_sql
 from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
@@ -53,6 +53,8 @@ CHANGING = re.compile(
     r"\b(?:now|clock_timestamp|nextval|random|extract|date_part|format)\(|\bCURRENT_TIMESTAMP\b", re.IGNORECASE
 )
 ONE_SERVER = (
+    removal_sql.DELETE_ENTRIES[0].single_server,
+    delete_sql.CANCEL_ALL[True],
     *(
         enqueue_sql.ENQUEUE.single_server,
         PURGE.single_server,
