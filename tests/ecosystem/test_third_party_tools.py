@@ -51,7 +51,7 @@ with sentry_sdk.start_span(name="request"):
 sentry_sdk.flush()
 items = [item for envelope in Kept.envelopes for item in envelope.items if item.type == "span"]
 spans = [span for item in items for span in item.payload.json["items"] if "db.query.text" in span["attributes"]]
-statements = [re.findall("[A-Za-z_]+", span["name"]) for span in spans]
+statements = [re.findall("[A-Za-z_']+", span["name"]) for span in spans]
 print([words[0] for words in statements if "nodes" in words])
 """
 OPENTELEMETRY = """
@@ -66,7 +66,7 @@ SQLAlchemyInstrumentor().instrument(tracer_provider=provider, skip_dep_check=Tru
 use(sys.argv[1])
 asyncio.run(use_async(sys.argv[1]))
 spans = kept.get_finished_spans()
-statements = [span for span in spans if "nodes" in re.findall("[A-Za-z_]+", span.attributes.get("db.statement", ""))]
+statements = [span for span in spans if "nodes" in re.findall("[A-Za-z_']+", span.attributes.get("db.statement", ""))]
 print([(span.name.split()[0], span.status.status_code.name) for span in statements])
 """
 
