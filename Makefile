@@ -53,7 +53,7 @@ service: install ## Run the example service and its live dashboard on a separate
 	cd examples && ../$(BIN)/python -m service --play
 
 test: install ## Run the quick tests, or selected tests: make test T=tests/backup
-	@$(if $(T),,echo "This takes about 3 minutes on two cores. Failures are reported as they occur.")
+	@$(if $(T),,echo "This takes 3 to 4 minutes on two cores. Failures are reported as they occur.")
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(or $(T),-m 'not slow and not extended')
 
 test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks

@@ -72,7 +72,7 @@ class Placement:
 class ShardMap:
     """The shards of a distributed database at one time."""
 
-    def __init__(self, rows: list[Row], *, has_functions: bool, has_numbers: bool = False) -> None:
+    def __init__(self, rows: list[Row], *, has_functions: bool, has_numbers: bool) -> None:
         self.receivers = Placement([row for row in rows if not row[0]])
         """The placement of messages, deliveries and ordering groups."""
         self.nodes = Placement([row for row in rows if row[0]])

@@ -122,7 +122,7 @@ class ColumnMapping:
         return {name: by_rank[min(by_rank)] for name, by_rank in ranked.items()}
 
     def _has_own_headers(self, *, has_keys: bool) -> bool:
-        """Return whether the required columns are spelled as in an export, or at least half of the headers are ours."""
+        """Return whether the required columns are spelled as in an export, or at least half the headers are known."""
         headers = self._table.samples.keys() - self._misspelled.keys()
         is_exact = headers >= ({*ENDS} if self._table.kind == "routes" else {"name", "ip_address"})
         if self._is_graphml or not has_keys:

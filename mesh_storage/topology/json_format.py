@@ -79,7 +79,7 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
 
 
 def _find_kind(items: Any, options: Options, *, expects_nodes: bool = False) -> Kind:
-    """Return what most of the first items describe, because any one of them may lack a key."""
+    """Return the kind that most of the first items describe, because any one of them may lack a key."""
     first = map(_as_object, islice(_as_object(items).values() or items, SAMPLE_SIZE))
     kinds = [kind for item in first if (kind := _find_item_kind(item, options, expects_nodes=expects_nodes))]
     return "routes" if kinds and kinds.count("routes") >= kinds.count("nodes") else "nodes"

@@ -64,7 +64,7 @@ class Table:
     decimal_mark: str = "."
     layout: Layout = Layout.PLAIN
     is_response: bool = False
-    """Whether the rows are under a JSON key such as `results`, which does not say what they describe."""
+    """Whether the rows are under a JSON key such as `results`, which does not identify their kind."""
 
 
 def is_blank(value: Any) -> bool:
