@@ -297,6 +297,11 @@ def transactions(storage: MeshStorage) -> None:
 
 def coordination(storage: MeshStorage) -> None:
     """Demonstrate consumers, periodic tasks, leases, watches and mirrors."""
+    storage.messages.send(Message(id="ping-1", from_node="hub", to_node="gw-9", content=b"ping"))
+    for delivery in storage.messages.subscribe("gw-9", lease=60):
+        storage.messages.ack(delivery, result=b"pong")
+        break
+
     stop = threading.Event()
 
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:

@@ -33,7 +33,8 @@ async def long_poll(  # noqa: C901
 ) -> list[Delivery]:
     """Wait for deliveries like `messages.claim`, but return an empty list as soon as the client disconnects.
 
-    Deliveries that were claimed for a disconnected client are requeued without counting an attempt.
+    Deliveries that were claimed for a disconnected client are requeued without counting an attempt. Behind a
+    middleware that keeps replaying the request's body, the poll works but cannot notice a disconnect.
 
     Args:
         storage: An async storage, or one of its views.
@@ -46,7 +47,8 @@ async def long_poll(  # noqa: C901
         max_attempts: The number of unacknowledged claims after which a delivery is dead-lettered.
 
     Raises:
-        InvalidInputError: An argument is invalid. The error names the argument.
+        InvalidInputError: An argument is invalid, or `receive` returned a WebSocket frame. Use `messages.subscribe`
+            for a WebSocket whose client sends frames.
     """
     if not isinstance(storage, AsyncStorageView):
         raise InvalidInputError(f"storage must be an AsyncMeshStorage, not {type(storage).__name__}", field="storage")
@@ -58,8 +60,8 @@ async def long_poll(  # noqa: C901
 
     async def wait_for_disconnect() -> None:
         try:
-            while not (await receive())["type"].endswith(".disconnect"):
-                pass
+            if not await _read_until_disconnect(receive):
+                await asyncio.Future()  # The poll continues without noticing a disconnect.
         finally:
             if may_cancel:
                 timeout.reschedule(0)
@@ -69,6 +71,7 @@ async def long_poll(  # noqa: C901
     try:
         async with timeout:
             if disconnect.done():  # An eager task factory has already run the task.
+                await asyncio.sleep(0)  # A loop of polls must not block the event loop.
                 disconnect.result()
                 return []
             may_cancel = bool(wait)  # Only a long poll requeues its deliveries when it is cancelled.
@@ -90,6 +93,31 @@ async def long_poll(  # noqa: C901
             await run_to_end(release, storage._executor.shared, unsent)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
     disconnect.result()
     return []
+
+
+async def _read_until_disconnect(receive: Callable[[], Awaitable[Mapping[str, Any]]]) -> bool:
+    """Return True when the client disconnects, or False if a middleware replays the body and so hides that event."""
+    has_whole_body = False
+    try:
+        while not (event := await receive())["type"].endswith(".disconnect"):
+            if event["type"] == "websocket.receive":
+                raise InvalidInputError(
+                    "asgi.long_poll has consumed a WebSocket frame that it cannot pass on; read the socket yourself, "
+                    "and get the deliveries from storage.messages.subscribe() (see docs/websockets.md)",
+                    field="receive",
+                )
+            if has_whole_body:
+                return False
+            if event.get("more_body"):
+                await asyncio.sleep(0)  # `receive` itself may never wait.
+            else:
+                has_whole_body = event["type"] == "http.request"
+    except (RuntimeError, ExceptionGroup) as error:
+        # Starlette's middleware rejects the replayed event with a plain RuntimeError, which a task group may wrap.
+        if "http.request" not in repr(error):  # pyright: ignore[reportUnknownArgumentType]
+            raise
+        return False
+    return True
 
 
 @contextmanager

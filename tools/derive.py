@@ -57,6 +57,7 @@ def derive(files: dict[str, str]) -> None:
     run("ruff", "check", "--fix", "--select", "F401", *files.values())  # Remove the imports of replaced async classes.
     for target in map(Path, files.values()):
         text = target.read_text(encoding="utf-8").replace("mesh_storage.aio", "mesh_storage.sync")
+        text = text.replace("def aclose(", "def close(")
         target.write_text(re.sub(r"\bAsync(?=[A-Z])", "", text), encoding="utf-8")
     run("ruff", "check", "--fix", *files.values())
     run("ruff", "format", *files.values())

@@ -194,6 +194,7 @@ def example(name: str) -> str | None:
 def call(name: str, function: Any, model: str = "Model", *, needs_example: bool = False, text: str = "") -> str:
     """Return the Markdown section for a function, method or property. `text` replaces its docstring."""
     name = name.replace("storage.open", "MeshStorage.open")
+    name = name.replace("uow.messages.subscribe", "storage.messages.subscribe")  # A unit of work cannot wait.
     shown = example(name)
     if shown is None and needs_example and not text:
         raise SystemExit(f"examples/calls.py has no line with {name}")

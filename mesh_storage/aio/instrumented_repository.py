@@ -10,8 +10,8 @@ from typing import Any
 
 from mesh_storage.postgres.observer_protocols import OperationObserver, UnitOfWorkObserver
 
-STREAMS = frozenset({"stream", "stream_dead", "stream_results", "with_state"})
-"""The repository methods that return generators."""
+STREAMS = frozenset({"stream", "stream_dead", "stream_results", "subscribe", "with_state"})
+"""The repository methods that return iterators."""
 
 
 class AsyncInstrumentedRepository:

@@ -46,6 +46,7 @@ from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.lazy_server import LazyServer
 from mesh_storage.telemetry import Telemetry
+from mesh_storage.util import gc_pacing
 from mesh_storage.util.callbacks import check_done
 from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.util.flags import flag_error
@@ -659,8 +660,8 @@ class AsyncMeshStorage(AsyncStorageView):
     def end_long_polls(self) -> None:
         """Make all waiting and future long polls of this storage and its views return an empty list.
 
-        Call it when your server begins to shut down, for example in a signal handler. Other calls keep working. Under
-        asyncio, call it in the event loop, without `await`.
+        The iterators of `messages.subscribe` end, and other calls keep working. Call it when your server begins to shut
+        down, for example in a signal handler. Under asyncio, call it in the event loop, without `await`.
         """
         self._executor.shared.poller.end_all()
 
@@ -693,6 +694,7 @@ class AsyncMeshStorage(AsyncStorageView):
         if self._pool.observer is not None:
             await call_blocking(self._pool.observer.close)  # This may block while a metrics collection is in progress.
         await self._replicas.close()
+        gc_pacing.note_waiting(self._executor.shared.poller, 0)
         if (workers := self._executor.shared.workers) is not None:
             await workers.close()
         await call_blocking(self._finalizer)

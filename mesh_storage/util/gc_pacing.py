@@ -1,39 +1,65 @@
-"""Make full garbage collections rarer while many long polls are waiting.
+"""Make full garbage collections rare while many long polls are waiting.
 
-A full collection visits every waiting call, which takes about 0.7 s for 90,000 calls. The calls that arrive during that
-pause allocate enough objects to trigger the next full collection. A process in this cycle spent 60% of its time in full
-collections and never recovered, although they freed almost nothing.
+A full collection visits every waiting call, which takes about 0.7 s for 90,000 calls, or 3 s for 19,000 WebSockets.
+Python starts one when enough objects have grown old. The timers and futures of waiting calls do that all the time,
+although they leave no garbage, and a process once spent 60% of its time in collections that freed almost nothing. This
+module therefore waits until the memory in use has really grown.
 """
 
 from __future__ import annotations
 
 import gc
+import math
+import sys
+
+from mesh_storage.util import clock
 
 _DEFAULT = 10
 """CPython's number of middle-generation collections per full collection."""
+_POSTPONED = 100_000
 _MIN_CALLS = 1000
 """Behind HTTP, each call keeps a whole request alive. With 5,000 calls, full collections took 0.65 s every 4 s."""
-_STEP = 10_000
-_PER_STEP = 250
-"""With this factor, a full collection runs about every five minutes in the fleet benchmark."""
+_GROWTH = 2
+_LONGEST_DELAY_S = 600.0
+"""Garbage that consists of a few large objects hardly adds to the number of memory blocks."""
+_CHECK_INTERVAL_S = 2.0
+"""Counting the memory blocks takes milliseconds in a large process."""
 
 
 class _Pacer:
     def __init__(self) -> None:
-        self._waiting: dict[object, int] = {}
+        self._crowded: set[object] = set()
         self._threshold = _DEFAULT
+        self._next_check = -math.inf
+        self._collections = -1
+        self._block_limit = 0
+        self._deadline = -math.inf
 
     def note_waiting(self, owner: object, calls: int) -> None:
         """Record an owner's number of waiting calls. A threshold that the application has set is left alone."""
         if calls >= _MIN_CALLS:
-            self._waiting[owner] = calls
-        elif self._waiting.pop(owner, None) is None:
+            if owner in self._crowded and self._threshold == _POSTPONED and clock.now() < self._next_check:
+                return
+            self._crowded.add(owner)
+        elif owner in self._crowded:
+            self._crowded.discard(owner)
+        else:
             return
         young, middle, full = gc.get_threshold()
         if full == self._threshold:
-            total = sum(self._waiting.copy().values())
-            self._threshold = max(1, total // _STEP) * _PER_STEP if total else _DEFAULT
+            self._threshold = _POSTPONED if self._crowded and not self._is_collection_due() else _DEFAULT
             gc.set_threshold(young, middle, self._threshold)
+
+    def _is_collection_due(self) -> bool:
+        now = clock.now()
+        self._next_check = now + _CHECK_INTERVAL_S
+        if (collections := gc.get_stats()[-1]["collections"]) != self._collections:
+            self._collections = collections
+            self._block_limit = _GROWTH * sys.getallocatedblocks()
+            self._deadline = now + _LONGEST_DELAY_S
+        elif now < self._deadline and sys.getallocatedblocks() > self._block_limit:
+            self._deadline = now
+        return now >= self._deadline
 
 
 note_waiting = _Pacer().note_waiting

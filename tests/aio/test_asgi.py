@@ -3,8 +3,10 @@
 import asyncio
 
 import pytest
+from starlette.middleware.base import BaseHTTPMiddleware
+from starlette.responses import Response
 
-from mesh_storage import asgi
+from mesh_storage import InvalidInputError, asgi
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support.helpers import ids, listening, message, refused
 
@@ -104,5 +106,41 @@ def test_timeout_error_of_claim_is_not_taken_for_a_disconnect(run):
     async def handle(storage, events):
         with pytest.raises(TimeoutError, match="injected"):
             await asgi.long_poll(storage, events.get, list_receivers())
+
+    run(handle)
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_poll_works_when_the_body_is_replayed(run, has_middleware):
+    async def replay():
+        return {"type": "http.request", "body": b"{}"}
+
+    async def restore_body(request, call_next):
+        await request.body()
+        return await call_next(request)
+
+    async def handle(storage, _):
+        async def claim(scope, receive, send):
+            claimed.extend(await asgi.long_poll(storage, receive, "b"))
+            await Response()(scope, receive, send)
+
+        claimed = []
+        await storage.messages.send(message(1), delay=0.1)
+        app = BaseHTTPMiddleware(claim, restore_body) if has_middleware else claim
+        await app({"type": "http"}, replay, asyncio.Queue().put)
+        assert ids(claimed) == ["m-1"]
+
+    run(handle)
+
+
+def test_websocket_works_until_its_client_sends_a_frame(run):
+    async def handle(storage, _):
+        events = asyncio.Queue()
+        events.put_nowait({"type": "websocket.connect"})
+        await storage.messages.send(message(1), delay=0.1)
+        assert ids(await asgi.long_poll(storage, events.get, "b")) == ["m-1"]
+        events.put_nowait({"type": "websocket.receive", "text": "heartbeat"})
+        with pytest.raises(InvalidInputError, match=r"messages\.subscribe"):
+            await asgi.long_poll(storage, events.get, "b")
 
     run(handle)

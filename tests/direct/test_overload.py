@@ -4,12 +4,14 @@ import asyncio
 import gc
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import SimpleNamespace
 
 import psycopg
 import pytest
 
 from mesh_storage import Settings, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.util import gc_pacing
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, waiting_calls
 from tests.support.both_apis import without_pooler
@@ -197,7 +199,7 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 
 
 @pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
-@pytest.mark.parametrize(("own", "expected"), [(10, 250), (11, 11)], ids=["default", "set by the application"])
+@pytest.mark.parametrize(("own", "expected"), [(10, 100_000), (11, 11)], ids=["default", "set by the application"])
 @pytest.mark.extended
 def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
     async def body(storage):
@@ -207,9 +209,10 @@ def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url,
             await storage.messages.send(message(number, str(number)))
             await polls[number]
         assert gc.get_threshold()[2] == expected
-        for poll in polls:
-            poll.cancel()
+        storage.end_long_polls()
+        await asyncio.wait(polls)
 
+    gc.collect()  # Otherwise, one may be overdue since an earlier test.
     usual = gc.get_threshold()
     gc.set_threshold(*usual[:2], own)
     try:
@@ -217,6 +220,27 @@ def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url,
         assert gc.get_threshold()[2] == own
     finally:
         gc.set_threshold(*usual)
+
+
+@pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
+@pytest.mark.parametrize(("blocks", "seconds"), [(2100, 20), (1000, 700)], ids=["memory has doubled", "time is up"])
+def test_postponed_collection_becomes_due(monkeypatch, blocks, seconds):
+    pacer = gc_pacing._Pacer()
+
+    def is_postponed(blocks, seconds):
+        monkeypatch.setattr(gc_pacing, "sys", SimpleNamespace(getallocatedblocks=lambda: blocks))
+        monkeypatch.setattr(gc_pacing, "clock", SimpleNamespace(now=lambda: seconds))
+        pacer.note_waiting("owner", 1000)
+        return gc.get_threshold()[2] > 10
+
+    try:
+        assert is_postponed(1000, 0)
+        assert is_postponed(1900, 10)
+        assert not is_postponed(blocks, seconds)
+        gc.collect()
+        assert is_postponed(blocks, seconds)
+    finally:
+        pacer.note_waiting("owner", 0)
 
 
 @pytest.mark.slow

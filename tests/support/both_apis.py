@@ -16,6 +16,7 @@ from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
+from mesh_storage.aio.direct.subscription import AsyncSubscription
 from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
 from tests.support import roles
 from tests.support.helpers import opened
@@ -84,12 +85,12 @@ class Blocking:
     def _adapt(self, value: Any) -> Any:
         if isinstance(value, (AsyncUnitOfWorkContext, AsyncLease, AsyncMirror)):
             return self._enter(value)
+        if inspect.isasyncgen(value) or isinstance(value, AsyncSubscription):
+            return self._iterate(value)
         if type(value).__name__.startswith("Async"):
             return Blocking(value, self._loop)
         if inspect.iscoroutine(value):
             return self._adapt(self._wait(value))
-        if inspect.isasyncgen(value):
-            return self._iterate(value)
         if isinstance(value, AbstractAsyncContextManager):
             return self._enter(value)
         if callable(value):

@@ -16,7 +16,8 @@ REPOSITORIES = (*(aggregate.name for aggregate in AGGREGATES), "changes")
 def list_own_methods(repository: object) -> set[str]:
     """Return the public methods that need a case. Those of `ModelRepository` need one only for `uow.routes`."""
     kind = type(repository)
-    public = {name for name in dir(kind) if not name.startswith("_") and name != "fallback_reasons"}
+    public = {name for name in dir(kind) if not name.startswith("_")}
+    public -= {"fallback_reasons", "subscribe"}  # In a unit of work, these send no statement.
     inherited = {name for name in public if getattr(kind, name) is getattr(ModelRepository, name, None)}
     return public if kind is RouteRepository else public - inherited
 

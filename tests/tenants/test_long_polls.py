@@ -174,3 +174,11 @@ def test_receiver_name_that_many_tenants_share_is_logged_once(storage, caplog):
             assert polls[number].result(60)
     (record,) = logged(caplog, "shared_receiver_names")
     assert "node ids" in record["msg"]
+
+
+def test_subscription_yields_only_the_deliveries_of_its_tenant(storage):
+    calls = [acting_as(tenant)(partial(next, storage.messages.subscribe("gw"), None)) for tenant in ("green", "red")]
+    with waiting(storage, calls) as (green, red):
+        send(storage, "red")
+        assert red.result(30).message.id == "red/gw"
+    assert green.result() is None

@@ -225,7 +225,7 @@ class AsyncDeliveryPoller:
                         self._task = None
                         return
                     self._recheck_some()
-                gc_pacing.note_waiting(task, len(self._all))
+                gc_pacing.note_waiting(self, len(self._all) + len(self._in_flight.callers))  # Woken calls count too.
                 query = self._query
                 coverage = query.table, query.is_only_table
                 due = await query.run()
@@ -321,7 +321,8 @@ class AsyncDeliveryPoller:
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
-        gc_pacing.note_waiting(task, 0)
+        if not self.has_ended:  # A full collection would delay the shutdown, so that is left to `close`.
+            gc_pacing.note_waiting(self, 0)
         with self._lock:
             if self._task is task:
                 self._task = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from mesh_storage.aio.direct.call import Target, copy_error
@@ -20,9 +21,11 @@ _SHORT_WAIT_S = 1.0
 """A shorter wait always begins with a claim, because the wait might end before the next poll."""
 _OUTAGE_WAIT_S = 2.0
 """With `within`, a wait that ends during an outage is extended in steps of this length."""
+_SHUTDOWN_PAUSE_S = 0.02
+"""Without a pause, a loop of polls would block the event loop, and with it the shutdown that has ended them."""
 
 
-async def long_poll(  # noqa: C901 - a helper coroutine would add an object to each waiting call
+async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would add an object to each waiting call
     storage: object, executor: AsyncCallExecutor, target: Target, args: tuple[Any, ...], seconds: float
 ) -> list[Delivery]:
     """Return the first deliveries that can be claimed within `seconds`, or an empty list.
@@ -36,6 +39,8 @@ async def long_poll(  # noqa: C901 - a helper coroutine would add an object to e
     limit = check_claim(*args[1:])[0]
     until = now() + seconds
     retry_until = until + (executor.within or 0.0)
+    if poller.has_ended or shared.in_flight.is_closing:
+        await asyncio.sleep(_SHUTDOWN_PAUSE_S)
     shared.pool.check_caller()
     # Clients usually poll again as soon as a wait ends. Such a call only continues to wait.
     may_be_due = (

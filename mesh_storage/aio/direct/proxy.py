@@ -16,10 +16,12 @@ from mesh_storage.aio.direct.call import AsyncCall, MethodCall, Target
 from mesh_storage.aio.direct.claim import claim_once
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.long_poll import long_poll
+from mesh_storage.aio.direct.subscription import AsyncSubscription
 from mesh_storage.aio.instrumented_repository import STREAMS
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.batching.deliveries import check_claim
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.types import LEASE, check_wait
+from mesh_storage.messaging.types import LEASE, check_receivers, check_wait
 from mesh_storage.models import Node
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import CallMode
@@ -64,6 +66,10 @@ class AsyncRepositoryProxy:
         if wait is not None and (seconds := check_wait(wait)):
             return long_poll(self._storage, self._executor, self._target, args, seconds)
         return claim_once(self._storage, self._executor, self._target, args, is_long_poll=False)
+
+    def _subscribe(self, receiver: Any, lease: Duration, max_attempts: int) -> AsyncSubscription:
+        args = (tuple(check_receivers("receiver", receiver)), *check_claim(1, lease, max_attempts))
+        return AsyncSubscription(self._storage, self._executor, self._target, args)
 
     async def _stream(
         self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], size: int
@@ -145,11 +151,14 @@ def _forward(name: str, member: Any) -> Any:
     ) -> Any:
         return await proxy._claim(receiver, limit, lease, max_attempts, wait)  # noqa: SLF001 - a proxy's method
 
+    def subscribe(proxy: Any, /, receiver: Any, *, lease: Duration = LEASE, max_attempts: int = 10) -> Any:
+        return proxy._subscribe(receiver, lease, max_attempts)  # noqa: SLF001 - a proxy's method
+
     def group(proxy: Any, /, name: str) -> Any:
         return proxy._group(name)  # noqa: SLF001 - a proxy's method
 
-    special: dict[str, Callable[..., Any]] = {**dict.fromkeys(STREAMS, iterate), "claim": claim, "group": group}
-    return wraps(member)(special.get(name, call))
+    special: dict[str, Callable[..., Any]] = {"claim": claim, "subscribe": subscribe, "group": group}
+    return wraps(member)(special.get(name, iterate if name in STREAMS else call))
 
 
 def _repeatable_values(kwargs: dict[str, Any]) -> dict[str, Any]:

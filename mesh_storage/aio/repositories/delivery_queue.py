@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import filterfalse, groupby, starmap
@@ -95,6 +95,33 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             )
         claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
         return [claim.delivery for claim in claimed]
+
+    def subscribe(
+        self,
+        receiver: str | Iterable[str],  # noqa: ARG002 - the storage's proxy implements this signature
+        *,
+        lease: Duration = LEASE,  # noqa: ARG002
+        max_attempts: int = 10,  # noqa: ARG002
+    ) -> AsyncIterator[Delivery]:
+        """Iterate over deliveries as they become due. Call it on a storage or a view, not on a unit of work.
+
+        The iterator claims one delivery each time you ask for the next, so leaving the loop strands nothing. Settle
+        each delivery with `ack`, `nack` or `bury`. Otherwise, it returns when its lease expires.
+
+        While it waits, the iterator holds no connection. It waits through outages, raises permanent errors such as a
+        missing privilege, and ends when `end_long_polls` is called or the storage is closed.
+
+        Args:
+            receiver: One receiver name, or up to 10,000 names.
+            lease: The time that you have to settle each delivery.
+            max_attempts: The number of unacknowledged claims after which a delivery is dead-lettered.
+
+        Raises:
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        raise InvalidInputError(
+            "a unit of work would hold its connection while it waits; call storage.messages.subscribe() instead"
+        )
 
     @autocommits_if(settles_one)
     @idempotent_if(has_result)
