@@ -40,6 +40,8 @@ nav:
       - Messages and tasks:
           - delivery.md
           - long-polling.md
+          - websockets.md
+          - asgi-servers.md
           - tasks.md
           - leases.md
           - watching.md

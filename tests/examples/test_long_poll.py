@@ -1,24 +1,19 @@
 """The manual's HTTP service with tokens, through an outage and a shutdown."""
 
 import itertools
-import os
 import signal
-import socket
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
-import httpx
 import pytest
 
 from mesh_storage.messaging.receipts import encode
-from tests.docs.test_documents import BLOCKS, save_program
+from tests.examples.documented_services import COMMANDS, OPERATOR, enroll, save_programs, serving
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
 pytestmark = pytest.mark.slow
 
-OPERATOR = {"authorization": "Bearer hush"}
+POLLING = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query ~ 'pg_snapshot_[x]max'"
 
 
 @pytest.fixture
@@ -29,26 +24,9 @@ def relay(mesh_storage_url, tmp_path):
 
 @pytest.fixture
 def service(relay, tmp_path):
-    for block in BLOCKS:
-        if (block.document, block.language) == ("long-polling.md", "python"):
-            save_program(block, tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "uvicorn", "secured:app", "--fd", str(listener.fileno())],
-            cwd=tmp_path,
-            env={**os.environ, "MESH_STORAGE_URL": relay.url, "OPERATOR_KEY": "hush"},
-            pass_fds=[listener.fileno()],
-        )
-        address = f"http://127.0.0.1:{listener.getsockname()[1]}"
-    with process, httpx.Client(base_url=address, timeout=60, trust_env=False) as client:
-        yield process, client
-        process.kill()
-
-
-def enroll(client, name):
-    """Return a device's path and headers."""
-    enrolled = client.post("/devices", params={"name": name, "ip_address": "10.0.0.1"}, headers=OPERATOR).json()
-    return f"/devices/{enrolled['device']}", {"authorization": f"Bearer {enrolled['token']}"}
+    save_programs(tmp_path)
+    with serving("uvicorn secured:app", tmp_path, relay.url) as service:
+        yield service
 
 
 def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
@@ -61,6 +39,7 @@ def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
             assert client.post(route, json={}, headers=headers).status_code == 401
     command_id = client.post(f"{path}/commands", content="reboot", headers=OPERATOR).text
     (receipt,) = client.post(f"{path}/commands/claim", headers=own).json()
+    assert client.post(f"{path}/leases/{receipt}", headers=own).status_code == 200
     relay.stop()
     assert client.post(f"{path}/state", json={}, headers=own).status_code == 503
     relay.start()
@@ -69,17 +48,35 @@ def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
     assert [*client.get(f"/commands/{command_id}", headers=OPERATOR).json().values()] == [["done", "up"]]
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_ends_a_waiting_poll_with_an_empty_response(service, raw, number):
-    process, client = service
-    path, own = enroll(client, "gw-1")
-    polling = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query ~ 'pg_snapshot_[x]max'"
-    with ThreadPoolExecutor(1) as thread:
-        poll = thread.submit(client.post, f"{path}/commands/claim", headers=own)
-        assert eventually(lambda: raw.execute(polling).fetchall())
+@pytest.mark.parametrize(
+    ("command", "number"),
+    [
+        *((command, signal.SIGTERM) for command in COMMANDS if "service:app" in command),
+        ("uvicorn service:app", signal.SIGINT),
+        ("gunicorn --worker-class uvicorn_worker.UvicornWorker service:app", signal.SIGHUP),
+    ],
+)
+def test_signal_ends_a_waiting_poll_with_an_empty_response(command, number, tmp_path, mesh_storage_url, raw):
+    save_programs(tmp_path)
+    with ThreadPoolExecutor(1) as thread, serving(command, tmp_path, mesh_storage_url) as (process, client):
+        poll = thread.submit(client.post, "/devices/gw-1/commands/claim")
+        assert eventually(lambda: raw.execute(POLLING).fetchall())
         process.send_signal(number)
-        process.wait(20)  # The poll would last for 30 s.
-    assert (poll.result().status_code, poll.result().json()) == (200, {})
+        response = poll.result(20)  # The poll would last for 30 s.
+        assert (response.status_code, response.json()) == (200, {})
+        if number != signal.SIGHUP:
+            process.wait(20)
+
+
+def test_gunicorn_replaces_a_used_up_worker_despite_a_waiting_poll(tmp_path, mesh_storage_url, raw):
+    save_programs(tmp_path)
+    (command,) = [command.replace("100000", "2") for command in COMMANDS if "--max-requests" in command]
+    with ThreadPoolExecutor(1) as thread, serving(command, tmp_path, mesh_storage_url) as (_, client):
+        poll = thread.submit(client.post, "/devices/gw-1/commands/claim")
+        assert eventually(lambda: raw.execute(POLLING).fetchall())
+        client.get("/")
+        assert poll.result(20).status_code == 500
+        assert client.post("/devices/gw-1/state", json={}).status_code == 200
 
 
 def test_service_returns_a_receipt_that_looks_like_a_sqlalchemy_attribute(service, raw):
@@ -90,4 +87,6 @@ def test_service_returns_a_receipt_that_looks_like_a_sqlalchemy_attribute(servic
     command_id = client.post(f"{path}/commands", content="reboot", headers=OPERATOR).text
     token = next(token for token in itertools.count(2**62) if encode(device, command_id, token).startswith("_sa"))
     raw.execute("UPDATE mesh_deliveries SET token = %s", [token - 1])  # The next claim adds 1.
-    assert client.post(f"{path}/commands/claim", headers=own).json() == {encode(device, command_id, token): "reboot"}
+    assert client.post(f"{path}/commands/claim", headers=own).json() == {
+        encode(device, command_id, token): {"id": command_id, "command": "reboot"}
+    }
