@@ -6,6 +6,7 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -51,10 +52,10 @@ def _update_page(path: Path, results: Sequence[report.Result]) -> None:
 
 def _run_repeatedly(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
     """Return whether every run holds. The first failure is the last run, so it is the result that `--json` keeps."""
-    return all(_run(given, service, workers, nodes) for _ in range(given.repeat))
+    return all(_run(given, service, workers, number + 1, nodes) for number in range(given.repeat))
 
 
-def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:
+def _run(given: argparse.Namespace, service: str, workers: int | None, repeats: int, nodes: int) -> bool:
     plan = Plan(
         service,
         nodes,
@@ -71,8 +72,10 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, nodes: in
         direct=given.direct and bool(workers),
         rebalance=given.rebalance,
         roll=given.roll,
+        websockets=given.websockets,
+        latency_ms=given.latency,
     )
-    result = run_fleet(plan, given.url)
+    result = replace(run_fleet(plan, given.url, reconnect=repeats == given.repeat), repeats=repeats)
     print(result.describe(), flush=True)
     if given.json is not None:
         report.save(given.json, result)
@@ -89,6 +92,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--repeat", type=int, default=1, metavar="N", help="a size holds only if N runs in a row do (%(default)s)")
     add("--features", nargs="+", choices=FEATURES, default=[], help="turn on these features together")
     add("--http", type=int, default=0, metavar="N", help="serve the nodes over HTTP from N uvicorn processes")
+    add("--websockets", action="store_true", help="with --http, run the service of docs/websockets.md")
+    add("--latency", type=float, default=0, metavar="MS", help="add this time to each round trip to the database")
     add("--service", nargs="+", choices=SERVICES, default=["library"], help="the services to run (library)")
     add("--seconds", type=int, help="the duration of a run (60, or 120 for an overload or a roll, or 1200 for a soak)")
     add("--processes", type=int, default=1, help="the number of client processes (%(default)s)")
@@ -137,6 +142,12 @@ def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Name
         parser.error("--http must be at least 0")
     if (given.features or given.http) and given.service != ["library"]:
         parser.error("--features and --http run the library: omit --service")
+    if given.websockets and (not given.http or "tokens" not in given.features):
+        parser.error("--websockets runs the manual's service: pass --http and --features tokens")
+    if given.websockets and (given.key or "tenants" in given.features):
+        parser.error("--websockets runs the manual's service: omit --key and the feature tenants")
+    if not 0 <= given.latency < math.inf or (given.latency and (given.url or given.workers)):
+        parser.error("--latency must be at least 0, and excludes --url and --workers")
     if given.http and given.workers:
         parser.error("--http runs on one server: omit --workers")
     if "tenants" in given.features and given.url:

@@ -25,6 +25,7 @@ from benchmarks.fleet.library import LibraryService
 from benchmarks.fleet.ordering import OrderingService
 from benchmarks.fleet.outage import OutageLog, OutageService
 from benchmarks.fleet.plan import (
+    BROADCAST,
     COMMAND_CONTENT,
     COMMAND_EVERY_S,
     HEARTBEAT_EVERY_S,
@@ -35,15 +36,16 @@ from benchmarks.fleet.plan import (
     Plan,
     format_node_id,
 )
-from benchmarks.fleet.sample import Sample
+from benchmarks.fleet.sample import REPEATED_BROADCAST, Sample
+from benchmarks.fleet.socket_client import SocketService
 from mesh_storage import MeshStorageError
 
 SERVICES: dict[str, type[LibraryService | BaselineService]] = {"library": LibraryService, "baseline": BaselineService}
 COMMAND_PREFIX = "command-"
 
-_BROADCAST = -1
 _ERRORS = (MeshStorageError, psycopg.Error)
 _CONNECT_AT_ONCE = 500
+_RECONNECT_S = 300
 
 
 @dataclass(frozen=True)
@@ -67,10 +69,12 @@ class Client:
         self._random = random.Random(index)
         self._nodes = [format_node_id(number) for number in range(plan.online)]
         random.Random(0).shuffle(self._nodes)  # Nodes do not report in the order of their rows.
+        self._own_nodes = self._nodes[index :: plan.processes]
         self._probes = [format_node_id(plan.nodes + number) for number in range(PROBES)]
         self._sent = bytearray(plan.commands)
         self._acknowledged = bytearray(plan.commands)
         self._sample = Sample()
+        self._broadcasts: dict[float, set[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._loops: list[asyncio.Task[None]] = []
         self._acknowledging: set[asyncio.Task[None] | None] = set()
@@ -87,7 +91,7 @@ class Client:
 
     async def connect(self) -> None:
         """Start a long poll for each node."""
-        nodes = self._nodes[self._index :: self._plan.processes]
+        nodes = self._own_nodes
         for start in range(0, len(nodes), _CONNECT_AT_ONCE):
             for node in nodes[start : start + _CONNECT_AT_ONCE]:
                 self._spawn_loop(self._poll(node))
@@ -107,6 +111,15 @@ class Client:
         if self._index == 0 and not isinstance(self._service, HttpService):  # HTTP processes run their own tasks.
             self._spawn_loop(self._repeat("mark_lost", self._mark_lost, MARK_LOST_EVERY_S))
             self._spawn_loop(self._repeat("maintain", self._service.maintain, MAINTAIN_EVERY_S))
+
+    async def wait_for_reconnection(self, since: float) -> None:
+        """Wait until every node has reached a process after the given time, and a later request has been answered."""
+        assert isinstance(self._service, HttpService)
+        async with asyncio.timeout(_RECONNECT_S):
+            for node in self._own_nodes:
+                while self._service.connected_at[node] < since:  # noqa: ASYNC110 - cheaper than an event per node
+                    await asyncio.sleep(0.1)
+            await self._service.claim(self._probes[0], 0.001)
 
     async def retire(self) -> Handover:
         """Cancel the long polls, and finish the heartbeats, sends and acknowledgements that have started."""
@@ -210,7 +223,11 @@ class Client:
         if content is None:
             return
         number, due = COMMAND_CONTENT.unpack(content)
-        if number == _BROADCAST:
+        if number == BROADCAST:
+            receivers = self._broadcasts.setdefault(due, set())
+            if node in receivers:
+                self._sample.errors[REPEATED_BROADCAST] += 1
+            receivers.add(node)
             self._sample.broadcast.record(monotonic() - due)
         else:
             self._acknowledged[number] += 1
@@ -233,7 +250,7 @@ class Client:
             self._next_events[every] = number + self._plan.processes
 
     async def _send_heartbeat(self, number: int, due: float) -> None:
-        node = self._nodes[number % len(self._nodes)]
+        node = self._own_nodes[number // self._plan.processes % len(self._own_nodes)]
         if await self._attempt("heartbeat", self._service.record_heartbeat(node, self._random.random())):
             self._sample.heartbeats.record(monotonic() - due)
 
@@ -248,7 +265,7 @@ class Client:
     async def _send_broadcast(self) -> None:
         assert not isinstance(self._service, HttpService)
         nodes = self._nodes[: self._plan.broadcast_receivers]
-        content = COMMAND_CONTENT.pack(_BROADCAST, monotonic())
+        content = COMMAND_CONTENT.pack(BROADCAST, monotonic())
         await self._attempt("broadcast", self._service.broadcast("broadcast", nodes, content))
 
     async def _mark_lost(self) -> None:
@@ -290,6 +307,6 @@ def serve(pipe: Connection, url: str, ports: Sequence[int], plan: Plan, index: i
 
     if ports:
         gc.set_threshold(100_000)  # The load generator's pauses would count as the service's latency.
-        uvloop.run(answer(HttpService(ports)))
+        uvloop.run(answer(SocketService(ports) if plan.websockets else HttpService(ports)))
     else:
         asyncio.run(run_service())

@@ -12,6 +12,7 @@ import uvicorn
 from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request, Response
 
 from benchmarks.fleet.features import FeatureService, enable_features, tenant
+from benchmarks.fleet.library import LibraryService
 from benchmarks.fleet.plan import ALERT_PREFIX, HOST, LEASE_S, LOST_AFTER_S, MAINTAIN_EVERY_S, MARK_LOST_EVERY_S, Plan
 from mesh_storage import ClosedError, ConflictError, Message, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
@@ -21,10 +22,29 @@ from mesh_storage.asgi import end_polls_on_signal, long_poll
 def serve(url: str, plan: Plan, port: int) -> None:
     """Serve until SIGTERM."""
     app = _create_app(url, plan)
-    keep_alive = plan.seconds + 600  # Closing an idle connection would race with the next request on it.
     uvicorn.run(
-        app, host=HOST, port=port, loop="uvloop", http="httptools", log_level="error", timeout_keep_alive=keep_alive
+        app,
+        host=HOST,
+        port=port,
+        loop="uvloop",
+        http="httptools",
+        log_level="error",
+        timeout_keep_alive=plan.keep_alive,
     )
+
+
+async def run_periodic_tasks(
+    storage: AsyncMeshStorage, service: LibraryService, plan: Plan, tenants: list[str]
+) -> None:
+    """Record an alert for each lost node, and run the maintenance, until cancelled."""
+    gc.freeze()
+    # A run must outlast its grace period. A short period is renewed so often that it would distort a capacity.
+    grace = min(LOST_AFTER_S, plan.seconds / 6) if plan.soak else None
+    async with asyncio.TaskGroup() as tasks:
+        for name in tenants:
+            tenant.set(name)
+            tasks.create_task(storage.every(f"{name}/lost", MARK_LOST_EVERY_S, _alert, grace=grace))
+        tasks.create_task(storage.every("maintain", MAINTAIN_EVERY_S, lambda _: service.maintain()))
 
 
 def _create_app(url: str, plan: Plan) -> FastAPI:
@@ -35,17 +55,10 @@ def _create_app(url: str, plan: Plan) -> FastAPI:
         async with AsyncMeshStorage.open(url, telemetry=telemetry) as storage, asyncio.TaskGroup() as tasks:
             app.state.storage = storage
             app.state.service = service = FeatureService(storage, plan)
-            stop = asyncio.Event()
-            # A run must outlast its grace period. A short period is renewed so often that it would distort a capacity.
-            grace = min(LOST_AFTER_S, plan.seconds / 6) if plan.soak else None
-            for name in service.tenants:
-                tenant.set(name)
-                tasks.create_task(storage.every(f"{name}/lost", MARK_LOST_EVERY_S, _alert, grace=grace, stop=stop))
-            tasks.create_task(storage.every("maintain", MAINTAIN_EVERY_S, lambda _: service.maintain(), stop=stop))
-            gc.freeze()
+            periodic = tasks.create_task(run_periodic_tasks(storage, service, plan, service.tenants))
             with end_polls_on_signal(storage):
                 yield
-            stop.set()
+            periodic.cancel()
 
     app = FastAPI(lifespan=lifespan)
 

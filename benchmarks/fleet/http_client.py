@@ -8,6 +8,7 @@ import random
 from collections import Counter
 from collections.abc import Sequence
 from http import HTTPStatus
+from time import monotonic
 
 from benchmarks.fleet.plan import HOST, WAIT_S, parse_node_id
 
@@ -22,7 +23,9 @@ class HttpService:
     def __init__(self, ports: Sequence[int]) -> None:
         self.errors: Counter[str] = Counter()
         """The failed attempts, by status or exception."""
-        self._ports = ports
+        self.connected_at: dict[str, float] = {}
+        """When each node last reached a process."""
+        self.ports = ports
         self._idle: dict[int, list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]] = {port: [] for port in ports}
         self._slots = asyncio.Semaphore(_SPARE_CONNECTIONS * len(ports))
 
@@ -46,10 +49,10 @@ class HttpService:
         await self._post(node, f"/results/{receipt}", b"ok")
         return bytes.fromhex(content)
 
-    async def _post(self, node: str, path: str, body: bytes) -> bytes:
+    async def _post(self, node: str, path: str, body: bytes, token: str | None = None) -> bytes:
         """Try the node's usual process first, and then each in turn, with exponential backoff and full jitter."""
         request = (
-            f"POST /devices/{node}{path} HTTP/1.1\r\nhost: {HOST}\r\nauthorization: Bearer {node}\r\n"
+            f"POST /devices/{node}{path} HTTP/1.1\r\nhost: {HOST}\r\nauthorization: Bearer {token or node}\r\n"
             f"content-type: application/json\r\ncontent-length: {len(body)}\r\n\r\n"
         ).encode() + body
         turn = parse_node_id(node)
@@ -57,7 +60,7 @@ class HttpService:
         while True:
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
-                    status, reply = await self._exchange(self._ports[turn % len(self._ports)], request)
+                    status, reply = await self._exchange(node, self.ports[turn % len(self.ports)], request)
             except (OSError, EOFError) as error:
                 self.errors[type(error).__name__] += 1
             else:
@@ -71,7 +74,7 @@ class HttpService:
             pause = min(2 * pause, _LONGEST_PAUSE_S)
             turn += 1
 
-    async def _exchange(self, port: int, request: bytes) -> tuple[int, bytes]:
+    async def _exchange(self, node: str, port: int, request: bytes) -> tuple[int, bytes]:
         idle = self._idle[port]
         while idle and (idle[-1][0].at_eof() or idle[-1][1].is_closing()):
             idle.pop()[1].close()
@@ -80,6 +83,8 @@ class HttpService:
             if writer.is_closing():  # uvloop would raise RuntimeError.
                 raise ConnectionResetError  # noqa: TRY301
             writer.write(request)
+            if b"/claim" in request:
+                self.connected_at[node] = monotonic()
             head = await reader.readuntil(b"\r\n\r\n")
             reply = await reader.readexactly(int(head.partition(b"content-length: ")[2].partition(b"\r")[0]))
         except BaseException:

@@ -49,8 +49,8 @@ class HttpGroup:
                     raise RuntimeError("an HTTP process is not serving: see its traceback above")
                 time.sleep(0.05)
 
-    def restart(self, port: int) -> None:
-        """End a process with SIGTERM, and wait for its replacement."""
+    def restart(self, port: int) -> float:
+        """End a process with SIGTERM, wait for its replacement, and return the time at which the old one ended."""
         begun = time.monotonic()
         process = self._processes[port]
         self._retired_cpu += processes.cpu(process.pid or 0)
@@ -62,6 +62,7 @@ class HttpGroup:
         self._processes[port] = self._start(port)
         self.wait_until_ready()
         print(f"restarted an HTTP process in {time.monotonic() - begun:.1f} s ({stopping:.1f} s to stop)", flush=True)
+        return begun + stopping
 
     def _reserve_port(self) -> int:
         """Bind a port without listening, so that the kernel gives it to no other socket during a restart."""
@@ -79,8 +80,9 @@ class HttpGroup:
 
 
 def _serve(url: str, plan: Plan, port: int) -> None:
-    from benchmarks.fleet.http_app import serve  # The other processes need not wait for FastAPI's import.
+    from benchmarks.fleet import http_app, socket_app  # The other processes need not wait for FastAPI's import.
 
+    serve = socket_app.serve if plan.websockets else http_app.serve
     serve(url, plan, port)
 
 

@@ -28,7 +28,7 @@ INITIAL_STATES = f"""
 class LibraryService:
     """The library's side. Its methods return the library's awaitables, so that a waiting node has no extra frame."""
 
-    ACKNOWLEDGED = "SELECT message_id FROM mesh_outcomes WHERE state = 'done'"
+    ACKNOWLEDGED = "SELECT message_id FROM mesh_outcomes WHERE state = 'done' AND message_id NOT LIKE 'rollout-%'"
 
     def __init__(self, storage: AsyncMeshStorage, plan: Plan) -> None:
         view = storage.with_options(within=RETRY_WITHIN_S) if plan.soak else storage

@@ -17,10 +17,11 @@ _MISSING = "not measured"
 def update_page(page: str, results: Sequence[Result]) -> str:
     """Return the text of docs/scaling.md with new tables."""
     steady = [result for result in results if not result.plan.soak]
-    basis = find_largest_held([result for result in steady if _is_planning_run(result)])
+    series = group_by_series([result for result in steady if _is_planning_run(result)])
+    bases = [*filter(None, map(find_largest_held, series.values()))]
     tables = {
-        "planning": _format_planning(basis),
-        "example": _format_example(basis),
+        "planning": _format_planning(bases),
+        "example": _format_example([run for run in bases if not run.plan.latency_ms]),
         "capacity": _format_capacity(steady),
         "soak": _format_soaks([result for result in results if result.plan.soak]),
     }
@@ -43,58 +44,40 @@ def find_largest_held(runs: Sequence[Result]) -> Result | None:
     return max((run for run in runs if run.plan.nodes < failed), key=lambda run: run.plan.nodes, default=None)
 
 
-def _project_nodes_per_core(nodes: int, cpu: float) -> int:
-    """Round down to two significant digits."""
-    exact = int(nodes / cpu)
-    return exact - exact % int(10 ** max(0, len(str(exact)) - 2))
+def _format_planning(runs: Sequence[Result]) -> str:
+    head = ["Transport", "Nodes", "Service CPU", "Database CPU", "Memory", "Per node", "All nodes reconnect in"]
+    rows = []
+    for run in runs:
+        distance = f", database {run.plan.latency_ms:g} ms away" if run.plan.latency_ms else ""
+        row = [run.plan.transport + distance, f"{run.plan.nodes:,}", f"{run.client_cpu:.0%}"]
+        row.append(f"{run.server_cpu:.0%}" if run.server_cpu else _MISSING)
+        row += [f"{run.rss >> 20:,} MiB", f"{run.bytes_per_node / 1000:.0f} kB"]
+        rows.append([*row, f"{run.reconnect_seconds:.0f} s" if run.reconnect_seconds else _MISSING])
+    return markdown.table(head, rows or [[_MISSING] * len(head)])
 
 
-def _format_planning(run: Result | None) -> str:
-    head = ["Unit", "Basis", "Nodes"]
-    if run is None or not run.server_cpu:
-        return markdown.table(head, [[_MISSING] * len(head)])
-    nodes = run.plan.nodes
-    per_core = _project_nodes_per_core(nodes, run.server_cpu)
-    usage = f"{run.client_cpu:.0%} of a core and {run.rss >> 20:,} MiB"
-    rows = [
-        ["One HTTP process", f"held for {run.plan.seconds:,} s, using {usage}", f"{nodes:,}"],
-        ["One database core", f"projected from that run, which used {run.server_cpu:.0%} of a core", f"{per_core:,}"],
-    ]
-    return markdown.table(head, rows, text_columns=2)
-
-
-def _format_example(run: Result | None) -> str:
-    head = ["Resource", "Calculation", "Projection"]
-    if run is None or not run.server_cpu:
-        return markdown.table(head, [[_MISSING] * len(head)])
-
-    def divide(capacity: int) -> tuple[str, int]:
-        calculation = f"{_EXAMPLE_NODES:,} / ({capacity:,} at {_UTILIZATION:.0%} load), rounded up"
-        return calculation, math.ceil(_EXAMPLE_NODES / (capacity * _UTILIZATION))
-
-    for_processes, processes = divide(run.plan.nodes)
-    for_cores, cores = divide(_project_nodes_per_core(run.plan.nodes, run.server_cpu))
-    memory = run.rss >> 20
-    pool_size = Settings.model_fields["pool_size"].default
-    times = f"{processes} \N{MULTIPLICATION SIGN}"
-    rows = [
-        ["HTTP processes, with a core each", for_processes, f"{processes}"],
-        ["Their memory", f"{times} {memory:,} MiB", f"{processes * memory / 1024:.1f} GiB"],
-        ["Database cores", for_cores, f"{cores}"],
-        ["Database connections", f"{times} (a pool of {pool_size} + 1)", f"{processes * (pool_size + 1):,}"],
-    ]
-    return markdown.table(head, rows, text_columns=2)
+def _format_example(runs: Sequence[Result]) -> str:
+    head = ["Transport", "Processes, with a core each", "Their memory", "Database cores", "Database connections"]
+    connections = Settings.model_fields["pool_size"].default + 1
+    rows = []
+    for run in runs:
+        scale = _EXAMPLE_NODES / (run.plan.nodes * _UTILIZATION)
+        processes = math.ceil(scale)
+        cores = str(math.ceil(scale * run.server_cpu)) if run.server_cpu else _MISSING
+        memory = f"{processes * run.rss / 2**30:.1f} GiB"
+        rows.append([run.plan.transport, str(processes), memory, cores, f"{processes * connections:,}"])
+    return markdown.table(head, rows or [[_MISSING] * len(head)])
 
 
 def _format_capacity(results: Sequence[Result]) -> str:
-    head = ["Service", "Held", "Failed", "Duration", "Command p99", "Service CPU per event", "Database CPU per event"]
+    head = ["Service", "Held", "Failed", "Runs", "Command p99", "Service CPU per event", "Database CPU per event"]
     rows = []
     for name, runs in group_by_series(results).items():
         failed = _find_smallest_failed(runs)
         held = find_largest_held(runs)
         row = [name, f"{held.plan.nodes:,}" if held else "none", f"{failed:,}" if failed < math.inf else "not reached"]
         if held:
-            row += [f"{held.plan.seconds:,} s", f"{held.command_p99:.2f} s"]
+            row += [f"{held.repeats} \N{MULTIPLICATION SIGN} {held.plan.seconds:,} s", f"{held.command_p99:.2f} s"]
         if held and held.event_cpu:
             row += [f"{held.event_cpu.client:,.0f} µs", f"{held.event_cpu.server:,.0f} µs"]
         rows.append(row + [_MISSING] * (len(head) - len(row)))
@@ -102,8 +85,8 @@ def _format_capacity(results: Sequence[Result]) -> str:
 
 
 def _format_soaks(results: Sequence[Result]) -> str:
-    head = ["Nodes", "Duration", "Commands", "Lost", "Applied twice", "False alerts", "HTTP 500", "HTTP 503"]
-    head += ["Command p99", "Degraded for"]
+    head = ["Transport", "Nodes", "Duration", "Single commands", "Lost", "Applied twice", "False alerts"]
+    head += ["HTTP 500", "HTTP 503", "Command p99", "Degraded for"]
     rows = []
     for result in results:
         plan = result.plan
@@ -111,6 +94,6 @@ def _format_soaks(results: Sequence[Result]) -> str:
             continue
         counts = [plan.commands, result.unfinished, result.duplicated, result.http.false_alerts]
         counts += [result.errors.get("HTTP 500", 0), result.errors.get("HTTP 503", 0)]
-        row = [f"{plan.nodes:,}", f"{plan.seconds:,} s", *(f"{count:,}" for count in counts)]
+        row = [plan.transport, f"{plan.nodes:,}", f"{plan.seconds:,} s", *(f"{count:,}" for count in counts)]
         rows.append([*row, f"{result.command_p99:.2f} s", f"{result.http.degraded_seconds:,} s"])
-    return markdown.table(head, rows or [[_MISSING] * len(head)], text_columns=0)
+    return markdown.table(head, rows or [[_MISSING] * len(head)])

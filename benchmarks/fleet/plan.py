@@ -21,10 +21,23 @@ PROBES = 20
 """The number of extra nodes without traffic, whose claims warm up the service and pace the connections."""
 HOST = "127.0.0.1"
 ALERT_PREFIX = "alerts/"
+OPERATOR_KEY = "benchmark"
+BROADCAST = -1
+"""The number of a command that goes to many nodes."""
 
 COMMAND_CONTENT = struct.Struct("!qd113x")
 """A command's 129 bytes carry its number and due time, so that any process can time it without a lookup table."""
 NODE_ID_SQL = "'node_' || lpad(number::text, 26, '0')"
+
+
+def encode_command(content: bytes) -> bytes:
+    """Return a command as text of the same length, because the manual's service accepts only UTF-8."""
+    return content.rstrip(b"\0").hex().encode().ljust(COMMAND_CONTENT.size)
+
+
+def decode_command(text: str) -> bytes:
+    """Reverse `encode_command`."""
+    return bytes.fromhex(text).ljust(COMMAND_CONTENT.size, b"\0")
 
 
 def format_node_id(number: int) -> str:
@@ -62,6 +75,20 @@ class Plan:
     """Whether shards move to a new worker before the outage. It requires `kill_worker`."""
     roll: str | None = None
     """The commit from which the fleet rolls to this tree, and to which it returns."""
+    websockets: bool = False
+    """Whether the nodes use WebSockets to reach the HTTP processes, instead of long polls."""
+    latency_ms: float = 0
+    """The time that a proxy adds to each round trip between the service and the database."""
+
+    @property
+    def transport(self) -> str:
+        """The name of the nodes' protocol, in a run with HTTP processes."""
+        return "WebSocket" if self.websockets else "HTTP"
+
+    @property
+    def keep_alive(self) -> int:
+        """The seconds for which an idle HTTP connection stays open. Closing it would race with its next request."""
+        return self.seconds + 600
 
     @property
     def is_disturbed(self) -> bool:

@@ -10,9 +10,12 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from benchmarks.fleet.plan import MAX_LATENCY_S, Plan
+from benchmarks.fleet.sample import REPEATED_BROADCAST
 
+_FORBIDDEN_ERRORS = {REPEATED_BROADCAST, "HTTP 500", *(f"close code {code}" for code in (1007, 1008, 1009, 1011))}
 _NAMES = {"library": "mesh_storage", "baseline": "psycopg pool"}
-_COLORS = ("#0b62c4", "#d97706", "#15803d", "#9333ea", "#be123c", "#475569", "#0891b2", "#a3a30a", "#ec4899", "#000")
+_COLORS = ["#0b62c4", "#d97706", "#15803d", "#9333ea", "#be123c", "#475569", "#0891b2", "#a3a30a", "#ec4899", "#000"]
+_COLORS += ["#92400e", "#22c55e"]
 _WIDTH = 640
 _LEFT = 64
 _RIGHT = 604
@@ -118,6 +121,10 @@ class Result:
     damage: OutageDamage | None = None
     http: HttpFindings | None = None
     order: OrderFindings | None = None
+    reconnect_seconds: float | None = None
+    """The time from the SIGTERM of the only HTTP process until every node has reached its replacement."""
+    repeats: int = 1
+    """The number of consecutive runs of this plan. The figures describe the last one, and all earlier ones held."""
 
     def find_violations(self) -> list[str]:
         """Return the broken guarantees. A fleet that is merely too large breaks none."""
@@ -136,9 +143,7 @@ class Result:
             violations.append("no commands queued up, so their order was not tested: raise --nodes")
         if self.plan.is_disturbed and self.http and (self.http.false_alerts or self.http.missed_alerts):
             violations.append(self.http.describe())
-        if "HTTP 500" in self.errors:
-            violations.append("the service answered with status 500")
-        return violations
+        return violations + sorted(_FORBIDDEN_ERRORS.intersection(self.errors))
 
     @property
     def series(self) -> str:
@@ -149,9 +154,11 @@ class Result:
         names = {None: "", 0: ", single server", 1: ", 1 worker"}
         workers = names.get(self.plan.workers, f", {self.plan.workers} workers")
         direct = ", direct" if self.plan.direct else ""
-        http = {0: "", 1: ", HTTP"}.get(self.plan.http, f", {self.plan.http} HTTP processes")
+        transport = self.plan.transport
+        http = {0: "", 1: f", {transport}"}.get(self.plan.http, f", {self.plan.http} {transport} processes")
+        latency = f", database {self.plan.latency_ms:g} ms away" if self.plan.latency_ms else ""
         features = "".join(f" + {feature}" for feature in self.plan.features)
-        return f"{_NAMES[self.plan.service]}{http}{features}{key}{processes}{workers}{direct}{soak}"
+        return f"{_NAMES[self.plan.service]}{http}{features}{key}{processes}{workers}{direct}{latency}{soak}"
 
     def format_cells(self) -> dict[str, str]:
         """Return the figures by column heading."""
@@ -183,6 +190,8 @@ class Result:
         cells = "; ".join(f"{heading}: {cell}" for heading, cell in self.format_cells().items())
         findings = (self.event_cpu, self.damage, self.order, self.http)
         details = "".join(f"\n  {detail.describe()}" for detail in findings if detail)
+        if self.reconnect_seconds is not None:
+            details += f"\n  all nodes reconnected {self.reconnect_seconds} s after SIGTERM"
         return (
             f"{cells}\n  {self.unfinished:,} commands lost or unfinished, {self.duplicated:,} acknowledged twice; "
             f"{self.marked_lost:,} nodes marked as lost; RSS {self.rss >> 20} MiB; errors {self.errors}; "

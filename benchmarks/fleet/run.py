@@ -23,11 +23,13 @@ from benchmarks.fleet.ordering import audit_order
 from benchmarks.fleet.outage import count_lost
 from benchmarks.fleet.plan import ALERT_PREFIX, LEASE_S, LOST_AFTER_S, RETRY_WITHIN_S, Plan, parse_node_id
 from benchmarks.fleet.report import Broadcast, EventCpu, HttpFindings, OutageDamage, Result
+from benchmarks.fleet.rollout import roll_out
 from benchmarks.fleet.sample import Sample
 from benchmarks.fleet.server import (
     BundledServer,
     CitusServers,
     LocalServers,
+    add_latency,
     count_workers,
     create_database,
     start_citus,
@@ -124,7 +126,7 @@ def _call(pipes: Sequence[Connection], method: Callable[..., Awaitable[T]], *arg
         raise RuntimeError("a client process has exited: see its traceback above") from None
 
 
-def run_fleet(plan: Plan, url: str | None) -> Result:
+def run_fleet(plan: Plan, url: str | None, *, reconnect: bool = False) -> Result:
     """Run a plan in a scratch database, on the server at `url` or else on new local servers."""
     with ExitStack() as stack:
         release = stack.enter_context(extract_release(plan.roll)) if plan.roll else ROOT
@@ -153,11 +155,26 @@ def run_fleet(plan: Plan, url: str | None) -> Result:
                 connection.execute("CHECKPOINT")
                 if plan.workers:
                     connection.execute("SELECT run_command_on_workers('CHECKPOINT')")
+        if plan.latency_ms:
+            service_url = stack.enter_context(add_latency(service_url, plan.latency_ms))
         clients = ClientGroup(stack, service_url, plan, release)
         steps = (
-            _list_roll(plan, clients, url, release, revision) if plan.roll else _list_restarts(plan, clients, server)
+            _list_roll(plan, clients, url, release, revision)
+            if plan.roll
+            else _list_restarts(plan, clients, url, server)
         )
-        return _measure(plan, clients, url, server, steps)
+        result = _measure(plan, clients, url, server, steps)
+        if reconnect and plan.http == 1 and result.holds:
+            return replace(result, reconnect_seconds=_time_reconnection(clients))
+        return result
+
+
+def _time_reconnection(clients: ClientGroup) -> float:
+    """Restart the only HTTP process, and return the seconds from SIGTERM until every node is back."""
+    assert clients.http is not None
+    begun = time.monotonic()
+    clients.call(Client.wait_for_reconnection, clients.http.restart(clients.http.ports[0]))
+    return round(time.monotonic() - begun, 1)
 
 
 def _populate(url: str, plan: Plan) -> tuple[str, str]:
@@ -189,12 +206,15 @@ def _list_roll(plan: Plan, clients: ClientGroup, url: str, release: Path, revisi
     return [partial(_run_step, description, step) for description, step in steps.items()]
 
 
-def _list_restarts(plan: Plan, clients: ClientGroup, server: LocalServers | None) -> list[Step]:
+def _list_restarts(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | None) -> list[Step]:
     if not plan.soak:
         return []
     assert isinstance(server, BundledServer)
-    restarts = [partial(clients.http.restart, port) for port in clients.http.ports] if clients.http else []
-    return [*restarts, partial(_run_step, "restarted the server", server.restart)]
+    restarts: list[Step] = [partial(clients.http.restart, port) for port in clients.http.ports] if clients.http else []
+    restarts.append(partial(_run_step, "restarted the server", server.restart))
+    if plan.websockets:
+        return [partial(roll_out, url, plan, restart) for restart in (None, *restarts, None)]
+    return restarts
 
 
 def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | None, steps: Sequence[Step]) -> Result:
@@ -309,7 +329,7 @@ def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None, 
         is_late = not started[-1].done()
     for future in started:
         future.result()
-    if plan.roll and is_late:
+    if (plan.roll or plan.websockets) and is_late:
         total.errors[LATE_ROLL] += 1
     return Sample.combine([total, clients.take_sample(after=0)])
 

@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 
 from benchmarks.fleet.plan import MAX_LATENCY_S
 
+REPEATED_BROADCAST = "a node applied a broadcast twice"
+
 _BUCKETS_PER_DOUBLING = 32
 
 

@@ -16,6 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import PGconn, Ping
 
 from benchmarks.harness import processes
+from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from mesh_storage.embedded.server import EmbeddedServer
 from tools.citus_cluster import TIMEOUT_S, ClusterError, LocalCluster, citus_database, local_cluster, url_on
 
@@ -146,6 +147,14 @@ def start_server() -> Generator[BundledServer]:
     """Start a server, and remove its data afterwards."""
     with tempfile.TemporaryDirectory(prefix="fleet-") as name, closing(BundledServer(Path(name, "db"))) as server:
         yield server
+
+
+@contextmanager
+def add_latency(url: str, round_trip_ms: float) -> Generator[str]:
+    """Yield a URL that reaches a bundled server's database through a delaying proxy."""
+    given = conninfo_to_dict(url)
+    with latency_proxy(f"{given['host']}/.s.PGSQL.{given['port']}", round_trip_ms / 2000) as port:
+        yield _format_url(str(given["dbname"]), {"host": HOST, "port": port, "user": given["user"]})
 
 
 def count_workers(url: str) -> int:

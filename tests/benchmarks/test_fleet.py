@@ -16,7 +16,7 @@ from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
 from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recovery
-from benchmarks.fleet.sample import Histogram, Sample
+from benchmarks.fleet.sample import REPEATED_BROADCAST, Histogram, Sample
 from benchmarks.fleet.server import start_server
 from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT
@@ -105,10 +105,12 @@ def test_disturbed_run_loses_nothing(option: str, expected: str, capsys: pytest.
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @needs_linux("the benchmark reads /proc")
-def test_http_fleet_survives_restarts_of_all_processes(capsys: pytest.CaptureFixture[str]) -> None:
-    main(["--nodes", "300", "--seconds", "12", "--http", "2", "--features", "tokens", "metrics", "--soak"])
+@pytest.mark.parametrize("options", [[], ["--websockets"]], ids=["long polls", "websockets"])
+def test_http_fleet_survives_restarts_of_all_processes(options, capsys):
+    main(["--nodes", "300", "--seconds", "12", "--http", "2", "--features", "tokens", "metrics", "--soak", *options])
     output = capsys.readouterr().out
     assert output.count("restarted an HTTP process") == 2
+    assert output.count("rolled out to 285 nodes") == (5 if options else 0)
     assert "restarted the server" in output
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
 
@@ -137,6 +139,7 @@ def test_alert_audit_finds_false_and_missing_alerts() -> None:
         {"unfinished": 1},
         {"duplicated": 1},
         {"errors": {"HTTP 500": 1}},
+        {"errors": {REPEATED_BROADCAST: 1}},
         {"http": report.HttpFindings(1, 0, 0, 0)},
         {"http": report.HttpFindings(0, 1, 0, 0)},
     ],
@@ -156,6 +159,4 @@ def test_example_projects_from_the_largest_fleet_below_any_failure() -> None:
     ]
     page = update_page((ROOT / "docs/scaling.md").read_text(), runs)
     assert "| 5,000 | 6,000 |" in page
-    assert "| 100,000 / (5,000 at 60% load), rounded up | 34 |" in page
-    assert "| 100,000 / (16,000 at 60% load), rounded up | 11 |" in page
-    assert "256 MiB | 8.5 GiB |" in page
+    assert "| HTTP | 34 | 8.5 GiB | 10 | 374 |" in page
