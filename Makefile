@@ -146,6 +146,7 @@ bench-release: install ## Measure the manual's single-server figures and update 
 	$(BIN)/python -m benchmarks.disk --stored 2000000 --json benchmarks/disk.json --page docs/scaling.md
 	$(MAKE) bench-fleet
 	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 6000
+	$(FLEET) --features tokens metrics --http 2 --websockets --soak --seconds 600 --nodes 20000
 	$(FLEET) --page docs/scaling.md
 	$(HISTORY)
 	$(HISTORY) --page docs/scaling.md
@@ -155,6 +156,8 @@ bench-release: install ## Measure the manual's single-server figures and update 
 bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release
 	rm -f benchmarks/fleet.json
 	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --repeat 3 --nodes 10000 8000 6000 5000
+	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --repeat 3 --nodes 20000 18000 15000
+	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --latency 2 --nodes 20000 18000 15000
 	$(CAPACITY) --nodes 150000 120000 100000 80000 60000
 	$(CAPACITY) --features tokens --nodes 65000 50000 40000 32000
 	$(CAPACITY) --features metrics --nodes 100000 80000 65000 52000
