@@ -45,6 +45,8 @@ COMMAND_PREFIX = "command-"
 
 _ERRORS = (MeshStorageError, psycopg.Error)
 _CONNECT_AT_ONCE = 500
+_SOCKETS_AT_ONCE = 120
+"""This many fit in the backlog of the manual's service."""
 _RECONNECT_S = 300
 
 
@@ -92,8 +94,9 @@ class Client:
     async def connect(self) -> None:
         """Start a long poll for each node."""
         nodes = self._own_nodes
-        for start in range(0, len(nodes), _CONNECT_AT_ONCE):
-            for node in nodes[start : start + _CONNECT_AT_ONCE]:
+        step = _SOCKETS_AT_ONCE if self._plan.websockets else _CONNECT_AT_ONCE
+        for start in range(0, len(nodes), step):
+            for node in nodes[start : start + step]:
                 self._spawn_loop(self._poll(node))
             await asyncio.sleep(0)
             # This call queues behind the new polls, so nodes connect only as fast as the service accepts them.

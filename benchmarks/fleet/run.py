@@ -213,7 +213,8 @@ def _list_restarts(plan: Plan, clients: ClientGroup, url: str, server: LocalServ
     restarts: list[Step] = [partial(clients.http.restart, port) for port in clients.http.ports] if clients.http else []
     restarts.append(partial(_run_step, "restarted the server", server.restart))
     if plan.websockets:
-        return [partial(roll_out, url, plan, restart) for restart in (None, *restarts, None)]
+        rollout = partial(roll_out, url, plan)
+        return [rollout, *restarts[:-1], partial(rollout, restarts[-1]), rollout]
     return restarts
 
 

@@ -26,7 +26,7 @@ def serve(url: str, plan: Plan, port: int) -> None:
     with patch.object(AsyncMeshStorage, "open", partial(AsyncMeshStorage.open, url, telemetry=enable_features(plan))):
         service, *_ = [_import_example(manual, name) for name in ("service", "secured", "push")]
     monitor = partial(run_periodic_tasks, service.storage, LibraryService(service.storage, plan), plan, [""])
-    (arguments,) = re.findall(r"^uvicorn (push:app .*)", manual, re.MULTILINE)
+    (arguments,) = re.findall(r"^uvicorn (push:app .*)", manual.replace("\\\n", ""), re.MULTILINE)
     arguments += f" --host {HOST} --port {port} --log-level error --timeout-keep-alive {plan.keep_alive}"
     with patch.object(service, "monitor_nodes", monitor):
         uvicorn.main(arguments.split())

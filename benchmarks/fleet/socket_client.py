@@ -67,8 +67,10 @@ class _Device:
             turn += 1
 
     async def _connect(self, port: int) -> asyncio.StreamReader:
+        # With over 14,000 connections from one address, Linux takes milliseconds to find a free port.
+        source = f"127.0.1.{1 + parse_node_id(self._node) % 250}"
         async with asyncio.timeout(_OPEN_TIMEOUT_S):
-            reader, self._writer = await asyncio.open_connection(HOST, port)
+            reader, self._writer = await asyncio.open_connection(HOST, port, local_addr=(source, 0))
             if self._writer.is_closing():  # uvloop would raise RuntimeError.
                 raise ConnectionResetError
             self._writer.write(_UPGRADE.format(node=self._node, host=HOST).encode())

@@ -12,7 +12,7 @@ from mesh_storage.util.backoff import Backoff
 from tests.support import both_apis
 from tests.support.batches import started
 from tests.support.both_apis import without_pooler
-from tests.support.helpers import message, refused
+from tests.support.helpers import executed, message, refused
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
@@ -26,6 +26,18 @@ def test_subscription_claims_only_what_the_caller_asks_for(storage):
         assert storage.messages.ack(next(deliveries))
     assert list(deliveries) == []
     assert [delivery.attempts for delivery in storage.messages.claim("b", limit=9)] == [1, 1]
+
+
+@pytest.mark.extended
+def test_subscriber_with_rare_deliveries_sends_no_empty_claim_and_misses_none(storage):
+    deliveries = storage.messages.subscribe("b")
+    storage.messages.send_many(map(message, range(2)), delay=2)
+    storage.messages.ack([next(deliveries), next(deliveries)])
+    storage.messages.send(message(2), delay=2)
+    storage.messages.ack(next(deliveries))
+    with executed() as statements, started(storage, [partial(list, deliveries)]):
+        storage.end_long_polls()
+    assert not any("UPDATE" in statement for statement in statements)
 
 
 def test_unsettled_delivery_returns_until_it_is_dead_lettered(storage):

@@ -24,7 +24,7 @@ COMMANDS = [
     line
     for block in BLOCKS
     if block.document in _PAGES and block.language == "console"
-    for line in block.text.splitlines()
+    for line in block.text.replace("\\\n", "").splitlines()
     if line.startswith(tuple(_SERVER_OPTIONS))
 ]
 

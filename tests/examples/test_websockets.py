@@ -90,7 +90,7 @@ def test_disconnect_requeues_the_only_unanswered_command(start, command, mesh_st
 
 @on_both_servers
 def test_invalid_frames_and_tokens_end_only_their_own_connection(start, command):
-    _, client = start(command, {"TOKEN_CHECK_S = 60": "TOKEN_CHECK_S = 0.2"})
+    _, client = start(command, {"CHECK_S = 60": "CHECK_S = 0.2"})
     path, headers = enroll(client, "gw-1")
     other_path, foreign = enroll(client, "gw-2")
     states = [[], {"nul": "\0"}, {"large": "x" * 70_000}, {"number": float("nan")}]
@@ -113,7 +113,7 @@ def test_invalid_frames_and_tokens_end_only_their_own_connection(start, command)
 
 @pytest.mark.parametrize("timer", ["LEASE_S = 60", "SILENCE_S = 75"])
 def test_unresponsive_device_is_disconnected(start, timer, mesh_storage):
-    _, client = start(changes={timer: f"{timer} / 40"})
+    _, client = start(changes={timer: f"{timer} / 40", "CHECK_S = 60": "CHECK_S = 0.2"})
     path, headers = enroll(client, "gw-1")
     command_id = send_command(client, path)
     with open_socket(client, path, headers) as socket:

@@ -12,9 +12,12 @@ from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage.util.backoff import Backoff, with_jitter
+from mesh_storage.util.clock import now
 
 _WAIT_S = 60.0
 """Each new poll looks up its receivers, and so finds the deliveries that were restored or backdated."""
+_IDLE_S = 1.0
+"""A delivery that ends such a wait is usually the only one, so the search for the next is left to the shared query."""
 _FIRST_PAUSE_S = 0.1
 _LONGEST_PAUSE_S = 1.0
 """A longer pause would delay a shutdown. Most of an outage is spent in the long poll, which sends nothing itself."""
@@ -23,7 +26,7 @@ _LONGEST_PAUSE_S = 1.0
 class AsyncSubscription:
     """An iterator of deliveries. Unlike a generator, it remains usable after a wait for an item was cancelled."""
 
-    __slots__ = ("_args", "_executor", "_is_closed", "_storage", "_target")
+    __slots__ = ("_args", "_executor", "_is_closed", "_storage", "_target", "_was_idle")
 
     def __init__(self, storage: object, executor: AsyncCallExecutor, target: Target, args: tuple[Any, ...]) -> None:
         self._storage = storage
@@ -31,11 +34,16 @@ class AsyncSubscription:
         self._target = target
         self._args = args
         self._is_closed = False
+        self._was_idle = False
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Delivery:
+        poller = self._executor.shared.poller
+        if self._was_idle:
+            poller.note_idle(self._args[0])
+        started = now()
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         while not self._is_closed:
             try:
@@ -48,8 +56,9 @@ class AsyncSubscription:
                 await asyncio.sleep(backoff.next_pause())
                 continue
             if claimed:
+                self._was_idle = now() - started > _IDLE_S
                 return claimed[0]
-            if self._executor.shared.poller.has_ended:
+            if poller.has_ended:
                 break
             backoff.reset()
         raise StopAsyncIteration
