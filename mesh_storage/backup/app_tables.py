@@ -83,7 +83,8 @@ def warn_about_omitted_tables(connection: Driver, namespace: str, backed_up: Ite
     known = [*table_names.TABLES, _VERSION_TABLE]
     if omitted := column(connection, _OMITTED_TABLES, namespace, list(backed_up), known):
         logger.warning(
-            "these tables are not in the backup, because they were not specified: %s",
+            "these tables are not in the backup, because they were not specified: %s; to include them, pass "
+            "--table NAME for each, or tables= in Python",
             ", ".join(omitted),
             extra={"event": "backup", "left_out": omitted},
         )

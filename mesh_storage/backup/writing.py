@@ -262,4 +262,6 @@ def _rename(unfinished: Path, target: Path) -> None:
 
 
 def _already_exists(target: Path) -> AlreadyExistsError:
-    return AlreadyExistsError(f"{str(target)!r} already exists; a backup never replaces existing files")
+    return AlreadyExistsError(
+        f"{str(target)!r} already exists, and a backup never replaces existing files; choose a new path, or remove it"
+    )

@@ -146,7 +146,8 @@ def test_backup_logs_warning_listing_omitted_application_tables(
         with caplog.at_level(logging.WARNING, "mesh_storage"):
             backup.backup(service, tmp_path / str(len(named)), tables=named)
         (record,) = caplog.records
-        assert (vars(record)["left_out"], record.getMessage().endswith(": " + ", ".join(left_out))) == (left_out, True)
+        assert record.left_out == left_out
+        assert f": {', '.join(left_out)}; to include them, pass --table NAME" in record.getMessage()
 
 
 def test_restore_creates_application_tables_when_only_library_tables_exist(

@@ -32,7 +32,7 @@ IN_THE_WAY: dict[str, Callable[[Path], object]] = {
 def test_backup_never_overwrites_existing_path(storage: MeshStorage, tmp_path: Path, what: str) -> None:
     IN_THE_WAY[what](tmp_path / "backup")
     before = (tmp_path / "backup").lstat()
-    with pytest.raises(AlreadyExistsError, match="never replaces"):
+    with pytest.raises(AlreadyExistsError, match=r"never replaces.*choose a new path"):
         storage.backup(tmp_path / "backup")
     assert [path.lstat() for path in tmp_path.iterdir()] == [before]
 

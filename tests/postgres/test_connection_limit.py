@@ -87,8 +87,9 @@ def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(open
         assert eventually(lambda: is_refused(storage))
         for api in ("aio", "sync"):
             monkeypatch.setattr(f"mesh_storage.{api}.postgres.pool.PoolEntry", connect_after_timeout)
-        with pytest.raises(StorageTimeoutError, match="allows no more connections"), storage.begin(timeout=1):
+        with pytest.raises(StorageTimeoutError, match="allows no more connections") as late, storage.begin(timeout=1):
             pass
+    assert late.value.sqlstate == "53300"
 
 
 def test_empty_pool_connects_once_another_client_leaves(opens, url, admin):

@@ -81,5 +81,7 @@ def unreachable(
     refused, cause = connection_refused(error)
     if deadline is not None and clock.now() >= deadline:
         earlier = "" if refusal is None else f"; it refused an earlier attempt: {refusal}"
-        return StorageTimeoutError(f"the deadline passed before the server responded{earlier}", retryable=True), cause
+        sqlstate = None if refusal is None else refusal.sqlstate
+        message = f"the deadline passed before the server responded{earlier}"
+        return StorageTimeoutError(message, sqlstate=sqlstate, retryable=True), cause
     return refused, cause
