@@ -1,6 +1,6 @@
 # Development commands. Run `make help` for a list.
 # The python3 of macOS is 3.9, so use the first interpreter on PATH that is new enough.
-PYTHON ?= $(shell for python in python3 python3.14 python3.13 python3.12 python3.11; do \
+PYTHON ?= $(shell for python in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
 	$$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $$python && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -65,7 +65,7 @@ test-slow: install ## Run the other tests: timers, dedicated servers, subprocess
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
 	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow tests/embedded $(SERVER_TESTS)
 
-test-pairs: install ## Run all but the slow tests on Python 3.11 to 3.14 and PostgreSQL 15 to 18, or on one pair: PAIRS=3.12:17
+test-pairs: install ## Run all but the slow tests on Python 3.11 to 3.15 and PostgreSQL 15 to 19, or on one pair: PAIRS=3.12:17
 	$(BIN)/python -m tools.test_pairs $(PAIRS) -- -n 2 --dist worksteal $(or $(T),-m 'not slow')
 
 coverage: install ## Run all tests and report uncovered lines
@@ -81,7 +81,7 @@ SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors history kv le
 	storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
 	-k 'not asyncio and not uvloop and not pgbouncer'
 
-test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 18, where installed; QUICK=1 skips slow tests
+test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 19, where installed; QUICK=1 skips slow tests
 	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n $(JOBS) --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
 
 test-citus: install ## Run the Citus tests on a temporary cluster or at CITUS_URL, in both modes or in MODE=coordinator|direct
@@ -114,7 +114,7 @@ types: install ## Run the type checkers (mypy and pyright), and mypy for macOS a
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 mesh_storage
 	$(BIN)/pyright
 
-check: lint types schema docs test test-slow ## Run all checks required for a change
+check: lint types schema docs test test-slow ## Run the checks of .ci/run, except those on PostgreSQL 15
 
 schema: install ## Check that the migrations match the models
 	@directory=$$(mktemp -d) && trap 'rm -rf "$$directory"' EXIT && export MESH_STORAGE_URL="embedded:$$directory" && \
@@ -155,7 +155,7 @@ bench-release: install ## Measure the manual's single-server figures and update 
 
 bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release
 	rm -f benchmarks/fleet.json
-	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --repeat 3 --nodes 10000 8000 6000 5000
+	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --repeat 3 --nodes 10000 8000 7000 6000
 	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --repeat 3 --nodes 20000 18000 15000
 	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --latency 2 --nodes 20000 18000 15000
 	$(CAPACITY) --nodes 150000 120000 100000 80000 60000

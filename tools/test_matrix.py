@@ -1,4 +1,4 @@
-"""Run the tests on a temporary server for each of PostgreSQL 15 to 18, and report versions that are missing.
+"""Run the tests on a temporary server for each of PostgreSQL 15 to 19, and report versions that are missing.
 
 python tools/test_matrix.py [--require] [VERSION ...] [-- pytest arguments]
 """
@@ -19,7 +19,8 @@ from pathlib import Path
 from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError
 
-VERSIONS = ("15", "16", "17", "18")
+VERSIONS = ("15", "16", "17", "18", "19")
+_NEWEST_BUNDLED = 18
 # The server does not need to survive a crash (PostgreSQL manual, section 14.5). It allows enough connections for all
 # test processes.
 PARAMETERS = (
@@ -144,6 +145,8 @@ def main(arguments: Sequence[str]) -> int:
         print(f"== PostgreSQL {version} ({programs})", flush=True)
         with server(programs) as url:
             environment = {**os.environ, "MESH_STORAGE_TEST_URL": url}
+            if int(version) > _NEWEST_BUNDLED:  # Backups need a pg_dump that is at least as new as the server.
+                environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
             tests = subprocess.run(
                 [sys.executable, "-m", "pytest", *for_pytest], cwd=ROOT, env=environment, check=False
             )

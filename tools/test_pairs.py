@@ -18,7 +18,8 @@ from pathlib import Path
 
 from tools.test_matrix import DOWNLOADS, ROOT, find
 
-PAIRS = ("3.11:18", "3.12:17", "3.13:16", "3.14:15")
+# conda-forge has no PostgreSQL 19 yet, so it is tested only where it is installed.
+PAIRS = ("3.11:18", "3.12:17", "3.13:16", "3.14:15", "3.15:19" if find("19") else "3.15:18")
 
 
 def install(package: str, version: str) -> Path:

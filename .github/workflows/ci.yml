@@ -41,6 +41,7 @@ jobs:
           - { python: "3.12", postgresql: "17" }
           - { python: "3.13", postgresql: "16" }
           - { python: "3.14", postgresql: "15" }
+          - { python: "3.15", postgresql: "18" }  # conda-forge has no PostgreSQL 19 yet.
     steps:
       - uses: actions/checkout@v5
         with:

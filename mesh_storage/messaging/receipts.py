@@ -24,8 +24,10 @@ def encode(receiver: str, message_id: str, token: int) -> str:
 
 def decode(receipt: str) -> tuple[str, str, int]:
     """Return the receiver, message id and lease token that a receipt encodes."""
+    # From Python 3.15, `urlsafe_b64decode` warns if a damaged receipt contains "+" or "/".
+    standard = receipt[:_MAX_LENGTH].replace("-", "+").replace("_", "/")
     with suppress(ValueError, struct.error):
-        decoded = base64.urlsafe_b64decode(f"{receipt[:_MAX_LENGTH]}==")
+        decoded = base64.b64decode(f"{standard}==")
         (token,) = struct.unpack_from("!q", decoded, 4)
         receiver, message_id = decoded[12:].decode().split("\0")
         if receiver and message_id and encode(receiver, message_id, token) == receipt:

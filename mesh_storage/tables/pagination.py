@@ -16,6 +16,7 @@ T = TypeVar("T")
 MAX_ROWS = 10_000
 """Maximum number of rows per page or batch."""
 
+_TO_STANDARD_BASE64 = bytes.maketrans(b"-_", b"+/")
 _MAX_CURSOR_LENGTH = 2**20
 """Maximum length of a cursor, in characters."""
 
@@ -56,7 +57,9 @@ def decode(cursor: str, *shapes: tuple[type[str | int], ...]) -> Position:
     values: Any = None
     with suppress(TypeError, ValueError, RecursionError):
         if len(cursor) <= _MAX_CURSOR_LENGTH:
-            values = json.loads(base64.b64decode(cursor, altchars=b"-_", validate=True))
+            # From Python 3.15, `altchars` would warn if a damaged cursor contains "+" or "/".
+            encoded = cursor.encode() if isinstance(cursor, str) else bytes(cursor)
+            values = json.loads(base64.b64decode(encoded.translate(_TO_STANDARD_BASE64), validate=True))
     position: tuple[Any, ...] = (*values,) if values.__class__ is list else ()
     if not position or (shapes and tuple(map(type, position)) not in shapes):
         raise InvalidInputError("after must be the `next` attribute of a page of this listing", field="after")

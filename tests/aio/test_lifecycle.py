@@ -192,7 +192,6 @@ def test_join_key_check_does_not_block_event_loop(run_at_rest: RunAtRest, monkey
     run_at_rest(work)
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_forked_child_does_not_wait_for_pending_parent_connection(run: Run, mesh_storage_url: str) -> None:
     async def use_and_close(storage: AsyncMeshStorage) -> None:
         await put(storage, "child")

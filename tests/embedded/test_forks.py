@@ -20,7 +20,6 @@ from tests.support.processes import eventually
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),  # Python 3.12 and later
 ]
 
 
