@@ -12,8 +12,8 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.fleet.page import find_largest_held
-from benchmarks.fleet.plan import COMMAND_EVERY_S, HEARTBEAT_EVERY_S, MAX_LATENCY_S
+from benchmarks.fleet.page import UTILIZATION, find_largest_held
+from benchmarks.fleet.plan import COMMAND_EVERY_S, HEARTBEAT_EVERY_S
 from benchmarks.fleet.report import Result, group_by_series, load
 from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
@@ -27,14 +27,14 @@ _SECTION = re.compile(rf"(?<={re.escape(_MARKER)}).*?(?=<!-- end -->)", re.DOTAL
 _LINE_LENGTH = 120
 
 
-def _format_capacity(fleets: Sequence[Result], series: str) -> str:
+def _format_planned_size(fleets: Sequence[Result], series: str) -> str:
     held = find_largest_held(group_by_series(fleets).get(series, []))
     if held is None:
         raise MissingResultError(series)
-    return f"{held.plan.nodes:,} nodes ({held.plan.seconds} s runs)"
+    return f"{held.plan.nodes * UTILIZATION:,.0f}"
 
 
-def _format_figures(report: Report, fleets: Sequence[Result]) -> str:
+def _format_figures(report: Report) -> str:
     writes = report.comparison("direct: heartbeat, 256 tasks", PSYCOPG)
     orm_read = report.comparison("get one message", "SQLAlchemy ORM")
     plain_read = report.comparison("get one message", "psycopg")
@@ -49,21 +49,18 @@ def _format_figures(report: Report, fleets: Sequence[Result]) -> str:
             f"**{orm_read.cpu_ours:.0f} µs**",
             f"{orm_read.cpu_baseline:.0f} µs with SQLAlchemy's ORM, {plain_read.cpu_baseline:.0f} µs with psycopg",
         ],
-        [
-            "The largest tested fleet that one process held repeatedly with tokens, metrics and Sentry, without HTTP",
-            f"**{_format_capacity(fleets, 'mesh_storage + tokens + metrics + sentry')}**",
-            f"{_format_capacity(fleets, 'psycopg pool')} with a psycopg pool, without those features",
-        ],
     ]
     return markdown.table(["Measurement", "mesh_storage", "Baseline"], rows, text_columns=3)
 
 
 def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
+    sockets = _format_planned_size(fleets, "mesh_storage, WebSocket + tokens + metrics")
+    polls = _format_planned_size(fleets, "mesh_storage, HTTP + tokens + metrics")
     return (
-        f"The client and PostgreSQL shared {report.machine['CPUs']} cores and a Unix socket. In a fleet, each online "
-        f"node long-polls, sends a heartbeat every {HEARTBEAT_EVERY_S} s and gets a command every {COMMAND_EVERY_S} s, "
-        f"and 99% of both must finish within {MAX_LATENCY_S:g} s. Over HTTP, one FastAPI process with tokens and "
-        f"metrics held {_format_capacity(fleets, 'mesh_storage, HTTP + tokens + metrics')}, so plan with that figure."
+        f"Plan for **{sockets} nodes per process** over WebSockets, or {polls} over HTTP. That is {UTILIZATION:.0%} of "
+        f"what a FastAPI process held with tokens and metrics, while each node sent a heartbeat every "
+        f"{HEARTBEAT_EVERY_S} s and got a command every {COMMAND_EVERY_S} s. In all measurements, the client and "
+        f"PostgreSQL shared {report.machine['CPUs']} cores."
     )
 
 
@@ -81,7 +78,7 @@ def update_readme(text: str, report: Report, fleets: Sequence[Result]) -> str:
     """Return the text of the README with new figures."""
     paragraphs = [_format_conditions(report, fleets), _format_losses(report)]
     wrapped = [textwrap.fill(paragraph, _LINE_LENGTH, break_on_hyphens=False) for paragraph in paragraphs]
-    section = "\n\n".join([_format_figures(report, fleets), *wrapped])
+    section = "\n\n".join([_format_figures(report), *wrapped])
     text, count = _SECTION.subn(lambda _: f"\n\n{section}\n\n", text)
     if count != 1:
         raise ValueError(f"the README must have one section after {_MARKER}, but has {count}")

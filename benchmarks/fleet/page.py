@@ -10,7 +10,7 @@ from benchmarks.harness import markdown
 from mesh_storage import Settings
 
 _EXAMPLE_NODES = 100_000
-_UTILIZATION = 0.6
+UTILIZATION = 0.6
 _MISSING = "not measured"
 
 
@@ -61,7 +61,7 @@ def _format_example(runs: Sequence[Result]) -> str:
     connections = Settings.model_fields["pool_size"].default + 1
     rows = []
     for run in runs:
-        scale = _EXAMPLE_NODES / (run.plan.nodes * _UTILIZATION)
+        scale = _EXAMPLE_NODES / (run.plan.nodes * UTILIZATION)
         processes = math.ceil(scale)
         cores = str(math.ceil(scale * run.server_cpu)) if run.server_cpu else _MISSING
         memory = f"{processes * run.rss / 2**30:.1f} GiB"
