@@ -54,7 +54,7 @@ def is_of_lease(*, several: bool = False) -> str:
     return is_delivery("lease", "d.token = lease.token", several=several)
 
 
-def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
+def build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
     """Build both variants of a statement from a SQL template.
 
     `{leases}` expands to the lease rows, including the `more` columns. `{held}` expands to the condition that the lease
@@ -69,8 +69,8 @@ def _settle(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -
     return {several: form(several=several) for several in (False, True)}
 
 
-NACK = _settle(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
-RETRY = _settle(
+NACK = build_update(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
+RETRY = build_update(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.*, {CLOCK_TIMESTAMP} + lease.share * interval '1 second'
@@ -84,13 +84,13 @@ RETRY = _settle(
 )
 """Requeues deliveries with an exponential backoff based on their attempt count. The backoff is multiplied by the jitter
 factor `share`."""
-PUT_BACK = _settle(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
+PUT_BACK = build_update(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
 """Requeues deliveries and restores their previous attempt counts."""
-EXTEND = _settle(
+EXTEND = build_update(
     f"{_EXTEND} FROM {{leases}} WHERE {{held}}",
     returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
 )
-EXTEND_UNLOCKED = _settle(
+EXTEND_UNLOCKED = build_update(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.* FROM {{leases}}
@@ -101,7 +101,7 @@ EXTEND_UNLOCKED = _settle(
 )
 """Extends leases, skipping deliveries that are locked because they are being settled. No other consumer can claim a
 locked delivery. The lock is taken in a subquery because Citus fails to read the rows of a join with FOR UPDATE."""
-BURY = _settle(
+BURY = build_update(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {CLOCK_TIMESTAMP}
     FROM {{leases}} WHERE {{held}}

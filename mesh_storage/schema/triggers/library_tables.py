@@ -99,11 +99,10 @@ def _trigger_of_deliveries() -> str:
     # be higher than the `seq` of those deliveries. Deliveries in other states do not need this check.
     event = f"BEFORE INSERT ON {DELIVERIES}"
     needs_new_seq = f"NEW.seq < {BEGUN} OR NEW.state = 'waiting'"
-    # Skip the trigger if the deliveries table does not exist, as in a backup of an early revision. Also skip the
-    # trigger in a distributed database, because Citus does not allow triggers on distributed tables.
+    # Skip the trigger in a distributed database, because Citus does not allow triggers on distributed tables.
     return f"""
         DO $do$ BEGIN
-            IF to_regclass('{DELIVERIES}') IS NOT NULL AND NOT {DISTRIBUTED} THEN
+            IF NOT {DISTRIBUTED} THEN
                 {define_trigger(SEQ_TRIGGER, event, "ROW", "mesh_delivery_seq", when=needs_new_seq)};
                 ALTER TABLE {DELIVERIES} ENABLE ALWAYS TRIGGER {SEQ_TRIGGER};
             END IF;
