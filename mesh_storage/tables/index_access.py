@@ -34,7 +34,10 @@ def look_up(source: Any, rows: sa.Select[*tuple[Any, ...]]) -> sa.Select[*tuple[
 
 
 def as_filter(condition: str) -> str:
-    """Return a condition that is only checked on the rows found, and so makes no further index eligible."""
+    """Return a condition that is only checked on the rows found, and so makes no further index eligible.
+
+    Do not pass a lone `IS NOT NULL`. PostgreSQL 19 removes `IS TRUE` from a condition that cannot be NULL.
+    """
     return f"({condition}) IS TRUE"
 
 

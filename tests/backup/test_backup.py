@@ -74,7 +74,7 @@ def test_backup_consists_of_pg_dump_directory_and_manifest(saved: Saved) -> None
     assert Manifest.read(path) == made
     said = json.loads((path / "manifest.json").read_text())
     assert (said["format"], said["revision"]) == (1, schema.head())
-    assert int(said["tool_version"].split(".")[0]) >= int(said["server_version"].split(".")[0])
+    assert client_tools.major(said["tool_version"]) >= client_tools.major(said["server_version"])
     assert said["rows"] == {table: len(rows) for table, rows in saved.contents.items()}
     pg_restore = client_tools.find(made.tool_major).directory / "pg_restore"
     listing = subprocess.run([pg_restore, "--list", path / "dump"], capture_output=True, text=True, check=True).stdout

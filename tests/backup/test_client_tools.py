@@ -191,8 +191,9 @@ def test_missing_client_tools_error_names_package_to_install(
     with pytest.raises(ConfigurationError, match=f"none found; install postgresql-client-{saved.manifest.tool_major}"):
         storage.restore(saved.path, overwrite=True)
     only(both(tmp_path / "old", "14.3"))
-    with pytest.raises(ConfigurationError, match=r"only found 14\.3; install .* or mesh-storage\[embedded\]"):
+    with pytest.raises(ConfigurationError, match=r"only found 14\.3; install ") as caught:
         storage.backup(tmp_path / "backup")
+    assert ("or mesh-storage[embedded]" in str(caught.value)) == (major <= 18)
     assert [path.name for path in tmp_path.iterdir()] == ["old"]
 
 

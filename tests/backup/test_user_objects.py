@@ -78,7 +78,9 @@ STAYS = {
         CREATE INDEX theirs ON mesh_state ((key ~ E'\\\\d')) WHERE key <> E'\\\\';
         ALTER TABLE mesh_state ADD CONSTRAINT theirs CHECK (key <> E'\\\\x') NOT VALID;
         DO $$ BEGIN
-            EXECUTE format('ALTER DATABASE %I SET standard_conforming_strings = off', current_database());
+            IF current_setting('server_version_num')::int < 190000 THEN
+                EXECUTE format('ALTER DATABASE %I SET standard_conforming_strings = off', current_database());
+            END IF;
             EXECUTE format('ALTER DATABASE %I SET quote_all_identifiers = on', current_database());
             EXECUTE format('ALTER DATABASE %I SET default_transaction_isolation = serializable', current_database());
         END $$

@@ -97,6 +97,8 @@ def preset(admin: Admin, parameters: dict[str, str]) -> None:
     """Set database-level defaults for the given parameters, skipping any that the server does not support."""
     admin.execute("LOAD 'plpgsql'")
     known = {name for (name,) in admin.execute("SELECT name FROM pg_settings")}
+    if admin.info.server_version >= 190_000:
+        known.remove("standard_conforming_strings")  # It can no longer be turned off.
     for name, value in parameters.items():
         if name in known:
             values = ", ".join(f"'{each}'" for each in (value.split(", ") if name in LISTS else [value]))

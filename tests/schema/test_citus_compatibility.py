@@ -81,7 +81,8 @@ def plain(statement: Statement) -> str:
 def statements() -> list[str]:
     """Return the SQL of every library statement that uses a distributed table."""
     gc.unfreeze()  # Frozen objects, which include everything imported, are hidden from gc.get_objects().
-    found = {plain(each) for each in gc.get_objects() if isinstance(each, Statement) and not each.is_callers}
+    # `isinstance` would evaluate the lazy objects of other libraries, such as Django.
+    found = {plain(each) for each in gc.get_objects() if issubclass(type(each), Statement) and not each.is_callers}
     gc.collect()
     gc.freeze()
     return sorted(each for each in found if re.search(rf"\b(?:{TABLES})\b", each))

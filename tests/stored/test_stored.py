@@ -70,7 +70,9 @@ def check(storage: MeshStorage, expected: dict[str, Any]) -> None:
 
 def test_database_from_earlier_release_upgrades_with_data_intact(sample: Path, url: str) -> None:
     expected = expected_of(sample)
-    pg_restore = client_tools.find(16).directory / "pg_restore"
+    with psycopg.connect(url) as connection:
+        major = connection.info.server_version // 10_000
+    pg_restore = client_tools.find(max(16, major)).directory / "pg_restore"
     subprocess.run(
         [pg_restore, "--exit-on-error", "--no-owner", f"--dbname={url}", sample / "database.dump"], check=True
     )

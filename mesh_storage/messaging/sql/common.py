@@ -60,7 +60,7 @@ def lock_lanes(deliveries: str, *, several: bool) -> str:
     """Return the query that locks the ordering groups of the deliveries `d`, which a FROM and WHERE clause select."""
     return f"""
         SELECT locked.key FROM (
-            SELECT d.receiver, d.key FROM {deliveries} AND {as_filter("d.key IS NOT NULL")}
+            SELECT d.receiver, d.key FROM {deliveries} AND {as_filter("length(d.key) >= 0")}
             GROUP BY d.receiver, d.key ORDER BY d.receiver COLLATE "C", d.key COLLATE "C"
         ) AS keyed CROSS JOIN LATERAL (
             SELECT key FROM mesh_delivery_lanes AS lane WHERE {is_lane("keyed", several=several)} FOR UPDATE

@@ -22,7 +22,7 @@ from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 # again when empty ordering groups are cleaned up.
 _LANES = LOCK_LANES.render_select(
     f"""
-    mesh_deliveries WHERE message_id = ANY(:id) AND {as_filter("key IS NOT NULL")}
+    mesh_deliveries WHERE message_id = ANY(:id) AND {as_filter("length(key) >= 0")}
     GROUP BY receiver, key ORDER BY receiver COLLATE "C", key COLLATE "C"
     """,
     "receiver",
