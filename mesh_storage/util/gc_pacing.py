@@ -11,8 +11,11 @@ from __future__ import annotations
 import gc
 import math
 import sys
+import threading
+from contextlib import suppress
 
 from mesh_storage.util import clock
+from mesh_storage.util.fork_safety import renew_after_fork
 
 _DEFAULT = 10
 """CPython's number of middle-generation collections per full collection."""
@@ -22,6 +25,7 @@ _MIN_CALLS = 1000
 _GROWTH = 2
 _LONGEST_DELAY_S = 600.0
 """Garbage that consists of a few large objects hardly adds to the number of memory blocks."""
+_SHUTDOWN_S = 10.0
 _CHECK_INTERVAL_S = 2.0
 """Counting the memory blocks takes milliseconds in a large process."""
 
@@ -34,6 +38,20 @@ class _Pacer:
         self._collections = -1
         self._block_limit = 0
         self._deadline = -math.inf
+        renew_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Forget the calls of the parent process."""
+        for owner in [*self._crowded]:
+            self.note_waiting(owner, 0)
+
+    def note_shutdown(self, owner: object) -> None:
+        """Forget an owner's calls a little later, because a full collection would delay its shutdown."""
+        if owner in self._crowded:
+            timer = threading.Timer(_SHUTDOWN_S, self.note_waiting, (owner, 0))
+            timer.daemon = True
+            with suppress(RuntimeError):  # Python starts no thread while it exits.
+                timer.start()
 
     def note_waiting(self, owner: object, calls: int) -> None:
         """Record an owner's number of waiting calls. A threshold that the application has set is left alone."""
@@ -62,4 +80,6 @@ class _Pacer:
         return now >= self._deadline
 
 
-note_waiting = _Pacer().note_waiting
+_pacer = _Pacer()
+note_waiting = _pacer.note_waiting
+note_shutdown = _pacer.note_shutdown

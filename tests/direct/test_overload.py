@@ -16,7 +16,7 @@ from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, waiting_calls
 from tests.support.both_apis import without_pooler
 from tests.support.helpers import executed, in_order, listening, logged, message, opened, trigger
-from tests.support.processes import eventually
+from tests.support.processes import eventually, holds_in_a_child
 from tests.support.tcp_proxy import relayed
 
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -201,7 +201,7 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 @pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
 @pytest.mark.parametrize(("own", "expected"), [(10, 100_000), (11, 11)], ids=["default", "set by the application"])
 @pytest.mark.extended
-def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected):
+def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected, monkeypatch):
     async def body(storage):
         polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(1002)]
         assert await asyncio.to_thread(eventually, lambda: waiting_calls(storage) == len(polls))
@@ -209,8 +209,11 @@ def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url,
             await storage.messages.send(message(number, str(number)))
             await polls[number]
         assert gc.get_threshold()[2] == expected
+        assert holds_in_a_child(lambda: gc.get_threshold()[2] == own)
+        monkeypatch.setattr(gc_pacing, "_SHUTDOWN_S", 0.1)
         storage.end_long_polls()
         await asyncio.wait(polls)
+        assert await asyncio.to_thread(eventually, lambda: gc.get_threshold()[2] == own)
 
     gc.collect()  # Otherwise, one may be overdue since an earlier test.
     usual = gc.get_threshold()

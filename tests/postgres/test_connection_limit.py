@@ -16,10 +16,12 @@ from mesh_storage import Message, StorageTimeoutError, UnavailableError, schema
 from mesh_storage.adapters.sqlalchemy.pool_entry import PoolEntry
 from mesh_storage.postgres.connect.url import as_url
 from tests.postgres.conftest import backend
+from tests.support import batches
 from tests.support.both_apis import unwrapped
 from tests.support.processes import eventually
 
 pytestmark = [pytest.mark.extended, pytest.mark.one_server]
+always_batched = batches.always_batched
 LIMIT = 3
 
 
@@ -89,6 +91,16 @@ def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(open
             monkeypatch.setattr(f"mesh_storage.{api}.postgres.pool.PoolEntry", connect_after_timeout)
         with pytest.raises(StorageTimeoutError, match="allows no more connections") as late, storage.begin(timeout=1):
             pass
+    assert late.value.sqlstate == "53300"
+
+
+@pytest.mark.usefixtures("always_batched")
+def test_batched_call_names_the_limit_after_its_timeout(opens, url):
+    with opens(url) as storage, ExitStack() as stack:
+        hold_all(stack, storage)
+        assert eventually(lambda: is_refused(storage))
+        with pytest.raises(StorageTimeoutError, match="allows no more connections") as late:
+            storage.with_options(timeout=0.3).node_states.merge("gw-1", {})
     assert late.value.sqlstate == "53300"
 
 

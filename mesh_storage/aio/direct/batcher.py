@@ -18,7 +18,14 @@ from mesh_storage.aio.direct.worker_slots import AsyncWorkerRoute, AsyncWorkerSl
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.batching.methods import BatchedMethods
-from mesh_storage.errors import LOCK_NOT_AVAILABLE, Committed, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.errors import (
+    LOCK_NOT_AVAILABLE,
+    TOO_MANY_CONNECTIONS,
+    Committed,
+    MeshStorageError,
+    StorageTimeoutError,
+    UnavailableError,
+)
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.error_mapping import with_outcome
 from mesh_storage.postgres.transaction.options import TransactionOptions
@@ -129,7 +136,7 @@ class AsyncBatcher:
             limit = self._lock_timeout
         elif isinstance(error, UnavailableError):
             limit = 0.0 if error.committed == "no" else self._lock_timeout  # A clean failure has been retried.
-        elif isinstance(error, StorageTimeoutError) and error.sqlstate is not None:
+        elif isinstance(error, StorageTimeoutError) and error.sqlstate not in (None, TOO_MANY_CONNECTIONS):
             limit = self._statement_timeout
         else:
             return None
@@ -162,6 +169,8 @@ class AsyncBatcher:
                 f"{call.operation.name} exceeded its timeout while it waited for earlier writes to the same key"
             )
         if state == "queued":  # This is the equivalent of a timeout while a separate call waits for a connection.
+            if (error := self._pool.timeout_error(0.0)).sqlstate == TOO_MANY_CONNECTIONS:
+                raise error
             raise StorageTimeoutError("the call exceeded its timeout before its batch was sent", retryable=True)
         if state == "sent":
             committed: Committed = "unknown" if call.operation.writes else "no"

@@ -321,7 +321,9 @@ class AsyncDeliveryPoller:
 
     def _end(self, task: object) -> None:
         """If `task` stopped before all callers had finished waiting, wake those callers."""
-        if not self.has_ended:  # A full collection would delay the shutdown, so that is left to `close`.
+        if self.has_ended:
+            gc_pacing.note_shutdown(self)
+        else:
             gc_pacing.note_waiting(self, 0)
         with self._lock:
             if self._task is task:

@@ -349,8 +349,9 @@ class AsyncModelRepository(Generic[M]):
         """Write an object's changes, and return it with its new version and other database-generated values.
 
         The row is matched by primary key. An object that was never loaded has no version, so it overwrites the row
-        without a version check. Such an object also resets the columns that it omits. To change only some columns,
-        load the object first, or use `update_many`.
+        without a version check. A newly constructed object also resets the omitted columns whose defaults its
+        constructor fills in, such as a node's `port` and `status`. To change only some columns, load the object first,
+        or use `update_many`.
 
         Raises:
             NotFoundError: The row does not exist.
