@@ -38,7 +38,7 @@ async def run_periodic_tasks(
 ) -> None:
     """Record an alert for each lost node, and run the maintenance, until cancelled."""
     gc.freeze()
-    # A run must outlast its grace period. A short period is renewed so often that it would distort a capacity.
+    # A run must outlast its grace period. The frequent renewals of a short period would distort a capacity.
     grace = min(LOST_AFTER_S, plan.seconds / 6) if plan.soak else None
     async with asyncio.TaskGroup() as tasks:
         for name in tenants:

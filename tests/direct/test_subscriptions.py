@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import closing, suppress
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -123,3 +124,19 @@ def test_waiting_calls_let_other_tasks_run_after_a_shutdown(mesh_storage_url, is
                 assert has_run.is_set()
 
     asyncio.run(poll())
+
+
+def test_subscription_claims_again_after_a_wait_ended_before_the_shared_query(mesh_storage_url, monkeypatch):
+    monkeypatch.setattr("mesh_storage.aio.direct.subscription._IDLE_S", -1)
+    monkeypatch.setattr("mesh_storage.aio.direct.delivery_poller.AsyncDeliveryPoller._wake", AsyncMock())
+
+    async def receive():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            await storage.messages.send_many(map(message, range(2)))
+            deliveries = storage.messages.subscribe("b")
+            await anext(deliveries)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(deliveries), 0.01)
+            return await asyncio.wait_for(anext(deliveries), 10)
+
+    assert asyncio.run(receive()).attempts == 1

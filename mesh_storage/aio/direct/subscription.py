@@ -42,6 +42,7 @@ class AsyncSubscription:
     async def __anext__(self) -> Delivery:
         poller = self._executor.shared.poller
         if self._was_idle:
+            self._was_idle = False  # A caller with a short timeout might never see the shared query run.
             poller.note_idle(self._args[0])
         started = now()
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
