@@ -39,7 +39,8 @@ _SYSTEM_ROOTS_SINCE = 16
 """The first version that understands `sslrootcert=system`."""
 _BUNDLED = ("18", "16")
 _VERSION = re.compile(r"\d+(\.\d+|[a-z]+\d*)?")
-# Minor releases of all major versions are published together: 15.20, 16.16, 17.12, 18.6 and 19.1, for example.
+# Minor releases of all major versions are usually published together: 15.18, 16.14, 17.10 and 18.4, for example. The
+# resulting order is only an estimate, so a backup tries the tools in turn until one writes a portable dump.
 _RELEASES_BEFORE = {15: 0, 16: 4, 17: 8, 18: 14, 19: 19}
 """Maps each major version to the minor version that PostgreSQL 15 had reached when that major version was released. The
 values for future major versions are extrapolated."""
@@ -67,7 +68,7 @@ class ClientTools:
 
     @property
     def release(self) -> int:
-        """A number that orders releases by date. A prerelease, such as a beta, sorts before all releases."""
+        """A number that orders releases by their estimated date. A prerelease sorts before all releases."""
         minor = self.version.partition(".")[2]
         if not minor:
             return -1

@@ -144,10 +144,16 @@ def numbers(server: Server) -> dict[str, int]:
     return {table: len(held) for table, held in contents(server).items()}
 
 
+def find_matching_tools(connection):
+    """Prefer the server's own client tools, because others may dump column options that are internal to the server."""
+    version = client_tools.server_version(connection)
+    return max(client_tools.suitable(client_tools.major(version)), key=lambda tools: tools.version == version)
+
+
 def definition(server: Server) -> list[str]:
     """Return the lines of `pg_dump --schema-only` for the whole database."""
     with engine.connect(server.connect) as connection:
-        tools = client_tools.find(client_tools.server_major(connection))
+        tools = find_matching_tools(connection)
         environment, public = client_tools.same_server(connection)
         said = subprocess.run(
             [tools.directory / "pg_dump", f"--dbname={public}", "--schema-only"],

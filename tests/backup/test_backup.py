@@ -108,11 +108,11 @@ def test_backup_excludes_rows_written_after_its_snapshot(
 
         return call
 
-    # Write once before the rows are counted, and again before they are dumped.
+    # Write before the rows are counted (once for each pg_dump that is tried), and again before they are dumped.
     monkeypatch.setattr(client_tools, "output", after_a_write(client_tools.output))
     monkeypatch.setattr(client_tools, "run", after_a_write(client_tools.run))
     made = storage.backup(tmp_path / "backup", jobs=3)
-    assert next(written) == 2
+    assert next(written) >= 2
     assert made.rows == {table: len(rows) for table, rows in before.items()}
     monkeypatch.undo()
     backup.restore(bare, tmp_path / "backup")

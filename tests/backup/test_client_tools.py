@@ -27,7 +27,7 @@ from mesh_storage.embedded.server import programs
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.sync.postgres import engine
 from mesh_storage.util.redaction import Secret
-from tests.backup.helpers import SYSTEM_15, Saved, contents, definition, run, system_server
+from tests.backup.helpers import SYSTEM_15, Saved, contents, definition, find_matching_tools, run, system_server
 from tests.settings.test_settings import everything_said
 from tests.support.postgres_servers import PASSWORD, unused_port
 
@@ -128,8 +128,7 @@ def test_client_tools_that_cannot_be_executed_are_ignored(tmp_path: Path) -> Non
 @pytest.fixture
 def real(server: Server) -> ClientTools:
     with engine.connect(server.connect) as connection:
-        own = client_tools.server_version(connection)
-        return client_tools.suitable(client_tools.server_major(connection), server=own)[0]
+        return find_matching_tools(connection)
 
 
 def wrapped(directory: Path, real: ClientTools, **then: str) -> Path:

@@ -73,9 +73,10 @@ def test_database_from_earlier_release_upgrades_with_data_intact(sample: Path, u
     with psycopg.connect(url) as connection:
         major = connection.info.server_version // 10_000
     pg_restore = client_tools.find(max(16, major)).directory / "pg_restore"
-    subprocess.run(
-        [pg_restore, "--exit-on-error", "--no-owner", f"--dbname={url}", sample / "database.dump"], check=True
-    )
+    script = subprocess.check_output([pg_restore, "--no-owner", "--file=-", sample / "database.dump"])
+    # Newer versions of pg_restore set a parameter that servers before version 17 reject.
+    script = script.replace(b"SET transaction_timeout = 0;", b"", 1)
+    subprocess.run([pg_restore.with_name("psql"), "-X", "--set=ON_ERROR_STOP=1", url], input=script, check=True)
     schema.upgrade(url)
     with MeshStorage.open(url) as storage:
         check(storage, expected)
