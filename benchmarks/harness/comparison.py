@@ -65,6 +65,8 @@ class Benchmark:
     baselines: list[Baseline]
     cleanup: Callable[[], object] = lambda: None
     """A function that cleans up after a round. Its time is not measured."""
+    alternating: int = 1
+    """The number of baselines that take turns with the library. The others run at the end of each round."""
 
 
 @dataclass(frozen=True)
@@ -147,13 +149,14 @@ def compare(
 def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range) -> list[Sample]:
     """Run one round and return the total cost of each implementation.
 
-    The library and the primary baseline alternate, making `calls` calls per turn. The remaining baselines make all of
+    The library and the alternating baselines take turns of `calls` calls each. The remaining baselines make all of
     their calls at the end of the round. Otherwise, garbage collection of their ORM objects would be charged to the
     library, and would cost three times as much as the library's own work.
     """
     sums = [Sample(0.0, 0.0)] * len(sides)
-    order = [(index, calls) for turn in turns for index in (turn % 2, 1 - turn % 2)]
-    for index, number in order + [(index, calls * len(turns)) for index in range(2, len(sides))]:
+    alternating = min(1 + benchmark.alternating, len(sides))
+    order = [((turn + offset) % alternating, calls) for turn in turns for offset in range(alternating)]
+    for index, number in order + [(index, calls * len(turns)) for index in range(alternating, len(sides))]:
         # Run the garbage collector first, to free the objects that the other implementations left behind. The collector
         # stays enabled during the measurement, so each result includes the implementation's own garbage collection
         # time.

@@ -266,7 +266,8 @@ def _benchmark(
         for run in (ours, *rounds.values()):  # Open all connections, and prepare the statement on each of them.
             run(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
         baselines = [Baseline(name, run, target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()]
-        yield Benchmark(ours, baselines, cleanup=calls.verify)
+        # The duration of a commit drifts by more than the implementations differ, so all of them must take turns.
+        yield Benchmark(ours, baselines, cleanup=calls.verify, alternating=len(baselines))
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
         with database.connection(autocommit=True) as connection:
             connection.execute("TRUNCATE mesh_deliveries")
@@ -288,13 +289,13 @@ def _workload(
         partial(_benchmark, operation, callers, kind, Target(throughput=target), delayed=delayed),
         calls,
         quick_calls=max(10, callers),
-        turns=4 if callers == 1 else 1,  # With many callers, a turn must be long enough to reach a steady state.
+        turns=12 if callers == 1 else 1,  # With many callers, a turn must be long enough to reach a steady state.
     )
 
 
 WORKLOADS = [
     *(
-        _workload(operation, 1, kind, 1.0, 60 if delayed else 1200 if operation is READ else 400, delayed=delayed)
+        _workload(operation, 1, kind, 1.0, 60 if delayed else 1200, delayed=delayed)
         for delayed, kind, operation in itertools.product((False, True), ("thread", "task"), (HEARTBEAT, STORE, READ))
     ),
     _workload(HEARTBEAT, 4, "task", None, calls=1_200),
