@@ -18,7 +18,7 @@ from benchmarks.fleet.report import Result, group_by_series, load
 from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
 from benchmarks.page import RESULTS, format_throughput
-from benchmarks.workloads.direct_calls import PSYCOPG
+from benchmarks.workloads.direct_calls import HEARTBEAT, PSYCOPG, READ, STORE, UNBATCHED, workload_name
 
 README = Path(__file__).parents[1] / "README.md"
 FLEET_RESULTS = RESULTS.with_name("fleet.json")
@@ -67,10 +67,12 @@ def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
 def _format_losses(report: Report) -> str:
     bulk = report.comparison("add 10,000 nodes and 50,000 routes", "psycopg, COPY")
     queue = report.comparison("queue: claim and acknowledge by 50, 4 processes", "pgmq")
+    alone = [workload_name(operation, 1, kind) for operation in (HEARTBEAT, STORE, READ) for kind in ("thread", "task")]
+    loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     return (
         f"The library loses at bulk work. It loads nodes and routes at {format_throughput(bulk)} times the speed of "
         f"COPY, and drains a queue in batches of 50 at {format_throughput(queue)} times the speed of pgmq. A single "
-        "caller gains nothing from batching."
+        f"caller loses up to {loss:.0%} of its throughput to automatic batching."
     )
 
 
