@@ -66,7 +66,7 @@ class Benchmark:
     cleanup: Callable[[], object] = lambda: None
     """A function that cleans up after a round. Its time is not measured."""
     alternating: int = 1
-    """The number of baselines that take turns with the library. The others run at the end of each round."""
+    """The number of baselines that alternate with the library. The others run at the end of each round."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class Workload:
     items: int = 1
     """Number of items per call."""
     turns: int = 10
-    """The number of times that the library and the primary baseline alternate within a round. Switching back and forth
+    """The number of times that the library and the first baselines alternate within a round. Switching back and forth
     means that a change in machine load affects both implementations equally. Use 1 if each turn has a setup cost, such
     as starting threads or filling a queue."""
     max_rounds: int | None = None
@@ -149,7 +149,7 @@ def compare(
 def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range) -> list[Sample]:
     """Run one round and return the total cost of each implementation.
 
-    The library and the alternating baselines take turns of `calls` calls each. The remaining baselines make all of
+    The library and the first baselines alternate, making `calls` calls per turn. The remaining baselines make all of
     their calls at the end of the round. Otherwise, garbage collection of their ORM objects would be charged to the
     library, and would cost three times as much as the library's own work.
     """

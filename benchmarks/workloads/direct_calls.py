@@ -266,7 +266,7 @@ def _benchmark(
         for run in (ours, *rounds.values()):  # Open all connections, and prepare the statement on each of them.
             run(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
         baselines = [Baseline(name, run, target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()]
-        # The duration of a commit drifts by more than the implementations differ, so all of them must take turns.
+        # Commit latency drifts during a round. Alternating all implementations exposes them equally to that drift.
         yield Benchmark(ours, baselines, cleanup=calls.verify, alternating=len(baselines))
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
         with database.connection(autocommit=True) as connection:

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import hashlib
 import inspect
-import itertools
 import json
 import os
 import subprocess
@@ -96,12 +95,13 @@ def test_backup_can_be_restored_across_postgres_major_versions(
 def test_backup_excludes_rows_written_after_its_snapshot(
     storage: MeshStorage, server: Server, bare: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before, written = contents(server), itertools.count()
+    before, written = contents(server), []
 
     def after_a_write(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any, **rest: Any) -> Any:
             with storage.begin() as uow:
-                name = f"late-{next(written)}"
+                name = f"late-{len(written)}"
+                written.append(real.__name__)
                 uow.messages.store(Message(id=name, from_node="a", to_node="b", content=b""))
                 uow.state.put(name, b"")
             return real(*arguments, **rest)
@@ -112,7 +112,8 @@ def test_backup_excludes_rows_written_after_its_snapshot(
     monkeypatch.setattr(client_tools, "output", after_a_write(client_tools.output))
     monkeypatch.setattr(client_tools, "run", after_a_write(client_tools.run))
     made = storage.backup(tmp_path / "backup", jobs=3)
-    assert next(written) >= 2
+    assert set(written[:-1]) == {"output"}
+    assert written[-1] == "run"
     assert made.rows == {table: len(rows) for table, rows in before.items()}
     monkeypatch.undo()
     backup.restore(bare, tmp_path / "backup")
