@@ -120,8 +120,8 @@ class WritePreparer(Generic[M]):
                 if attributes.get(name) is None:
                     self._state(entity)
 
-    def validate(self, entities: list[M]) -> list[dict[str, Any]]:
-        """Validate the objects and return the `__dict__` of each.
+    def validate(self, entities: list[M]) -> None:
+        """Validate the objects that are about to be written.
 
         Raises:
             InvalidInputError: An object has the wrong class, appears twice, is too large, or is a shallow copy.
@@ -141,7 +141,6 @@ class WritePreparer(Generic[M]):
                 f"this {model.name} is a shallow copy, which shares its state with the original; use copy.deepcopy",
                 field="entities",
             )
-        return attribute_dicts
 
     def reject_related(self, attribute_dicts: list[dict[str, Any]]) -> None:
         """Reject a mesh, node or route whose relationship was set without its foreign key."""

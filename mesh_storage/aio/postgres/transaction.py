@@ -441,6 +441,11 @@ class AsyncTransaction:
             return undo_log
         return (self.savepoints[-1] if self.savepoints else self._undo_log).latest
 
+    @property
+    def has_session_objects(self) -> bool:
+        """Whether `uow.session` holds objects, so that a bulk statement must return the keys of its rows."""
+        return self.session is not None and bool(self.session.identity_map)
+
     def without_autoflush(self, entities: Iterable[object]) -> AbstractContextManager[object]:
         """Disable autoflush in the block if the session contains any of the objects that are about to be written."""
         if self.session is None or not any(entity in self.session for entity in entities):

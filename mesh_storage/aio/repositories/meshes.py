@@ -9,6 +9,7 @@ from typing import Any
 
 from mesh_storage.aio.concurrency import call_blocking
 from mesh_storage.aio.repositories.model import AsyncModelRepository, Load
+from mesh_storage.aio.repositories.paths.session import AsyncSessionPath
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
@@ -56,8 +57,9 @@ class AsyncMeshRepository(AsyncModelRepository[MeshT]):
             None if key is None else await call_blocking(_hash, validation.text("key", key), secrets.token_bytes(16))
         )
         parameters = {"id": validation.text("Mesh.id", mesh_id, 255), "hash": hashed}
-        if self._needs_session(WRITES):
-            exists = await self._change_in_session(
+        path = self._path(WRITES)
+        if isinstance(path, AsyncSessionPath):
+            exists = await path.change(
                 lambda session: bulk.set_column(session, self._model, (mesh_id,), "withheld_join_key_hash", hashed)
             )
         else:

@@ -149,7 +149,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         names = {node_id: name for node_id, name in locked if node_id in wanted}
         if not names:
             return 0
-        if self._needs_session(DELETES) or self._needs_keys:
+        if not self._path(DELETES).is_direct or self._transaction.has_session_objects:
             deleted = await self.delete_many(Node.id == sa.any_(sa.literal([*names], sa.ARRAY(sa.Text))))
         else:
             await self._transaction.execute(removal_sql.LOCK_ROUTES, {"id": [*names]})
@@ -160,9 +160,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     def _build_listing(self, *arguments: Any, **options: Any) -> NodeListing[NodeT]:
         return NodeListing(self._model, *arguments, is_distributed=self._transaction.pool.is_distributed, **options)
 
-    async def _put_key(
-        self, attribute_dicts: Sequence[Mapping[str, Any]], by: Iterable[Any] | None
-    ) -> tuple[Names, bool]:
+    async def _put_key(self, entities: Sequence[NodeT], by: Iterable[Any] | None) -> tuple[Names, bool]:
         """Also accept the name without the mesh as a key, as long as each name matches at most one node."""
         preparer = preparer_of(self._model)
         given = None if by is None else attribute_list(by)
@@ -171,7 +169,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             return preparer.columns.unique(given)
         names = [
             validation.text("Node.name", preparer.unique_key(attributes, ("name",))["name"], NAME_LENGTH)
-            for attributes in attribute_dicts
+            for attributes in map(vars, entities)
         ]
         # No constraint stops concurrent calls from inserting one name into different meshes, so lock the names.
         self._transaction.require_transaction()
@@ -264,9 +262,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> int:
         """Return the exact number of nodes that match the filters of `page`. This scans all matching rows."""
         listing = self._build_listing(criteria, order_by, filters)
-        if self._needs_session(READS):
-            return await super().count(*listing.criteria)
-        return int((await self._transaction.fetch_all(*listing.count()))[0][0])
+        return await self._path(READS).count(listing.criteria, listing.count)
 
     @reads
     @takes_filters

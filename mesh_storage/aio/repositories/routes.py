@@ -11,6 +11,7 @@ from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models.type_variables import RouteT
 from mesh_storage.nodes.route_directions import ROUTES, RouteDirection, build_conditions, check_direction
 from mesh_storage.orm.criteria_cache import Query
+from mesh_storage.orm.keyset import Listing
 from mesh_storage.orm.listeners import READS
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.tables import validation
@@ -54,7 +55,9 @@ class AsyncRouteRepository(AsyncModelRepository[RouteT]):
         return await self._read_routes(check_direction(direction), {"a": validation.text("node_id", node_id, 255)})
 
     async def _read_routes(self, direction: RouteDirection, ends: dict[str, str]) -> list[RouteT]:
-        if self._needs_session(READS):
-            return await self.list(sa.or_(*build_conditions(direction, ends["a"], ends.get("b"))))
+        def build_listing() -> Listing[RouteT]:
+            matches = sa.or_(*build_conditions(direction, ends["a"], ends.get("b")))
+            return Listing(self._model, [matches], None, is_paged=False)
+
         query = _select_routes(self._model, direction, has_target="b" in ends)
-        return list(self._model.load(await self._transaction.fetch_all(*query.bound(ends))))
+        return await self._path(READS).look_up(query.bound(ends), build_listing, (), None)

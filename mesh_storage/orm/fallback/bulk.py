@@ -122,8 +122,3 @@ def _delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool)
                     set_committed_value(entity, relationship.key, [] if relationship.uselist else None)
         session.delete(entity)
     session.flush()
-
-
-def find_keys(session: Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> Sequence[Any]:
-    """Return the primary keys of the matching rows."""
-    return session.execute(sa.select(*model.key_attributes).where(*criteria)).all()

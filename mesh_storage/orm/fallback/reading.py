@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, Generic
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -17,43 +18,65 @@ from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 _EAGER = ("joined", "selectin", "subquery", "immediate", False)
 
 
-def by_key(
-    session: orm.Session, model: ModelInfo[M], key: Sequence[Any], load: Sequence[Any], lock: ForUpdate
-) -> M | None:
-    """Return the object with the given primary key, or None."""
-    entity = session.get(model.model, tuple(key), options=options(model, load), with_for_update=model.lock(lock))
-    prepare_for_detaching(session)
-    _sort_collections([] if entity is None else [entity], load)
-    return entity
+@dataclass
+class Reader(Generic[M]):
+    """Performs a single repository read through a private Session."""
 
+    session: orm.Session
+    model: ModelInfo[M]
+    load: Sequence[Any]
+    for_update: ForUpdate
 
-def listed(session: orm.Session, model: ModelInfo[M], statement: Any, load: Sequence[Any]) -> list[M]:
-    """Return the objects that a query selects."""
-    return [row[0] for row in _rows(session, statement.options(*options(model, load)), load)]
+    def find(self, key: Sequence[Any]) -> M | None:
+        """Return the object with the given primary key, or None."""
+        model = self.model
+        lock = model.lock(self.for_update)
+        entity = self.session.get(model.model, tuple(key), options=options(model, self.load), with_for_update=lock)
+        self._complete([] if entity is None else [entity])
+        return entity
 
+    def select(self, statement: Any) -> list[M]:
+        """Return the objects that a query selects."""
+        return [row[0] for row in self._read_rows(self.model.locked(statement, self.for_update))]
 
-def page(
-    session: orm.Session, listing: Listing[Any], load: Sequence[Any], place: KeysetPosition | None, limit: int
-) -> list[Any]:
-    """Return up to `limit` rows that sort after the sort key `place`.
+    def select_page(self, listing: Listing[Any], place: KeysetPosition | None, limit: int) -> list[Any]:
+        """Return up to `limit` rows that sort after the sort key `place`.
 
-    Each row contains an object, followed by the object's sort key.
-    """
-    rows: list[Any] = []
-    for statement in listing.entity_ranges(place):
-        if len(rows) < limit:
-            rows += _rows(session, statement.options(*options(listing.model, load)).limit(limit - len(rows)), load)
-    return rows
+        Each row contains an object, followed by the object's sort key.
+        """
+        rows: list[Any] = []
+        for statement in listing.entity_ranges(place):
+            if len(rows) < limit:
+                rows += self._read_rows(statement.limit(limit - len(rows)))
+        return rows
 
+    def count(self, criteria: Sequence[Any]) -> int:
+        """Return the number of rows that match the criteria."""
+        return int(self.session.execute(self._select_matching(criteria, sa.func.count())).scalar_one())
 
-def count(session: orm.Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> int:
-    """Return the number of rows that match the criteria."""
-    return int(session.execute(_select_matching(model, criteria, sa.func.count())).scalar_one())
+    def exists(self, criteria: Sequence[Any]) -> bool:
+        """Return whether any row matches the criteria."""
+        return self.session.execute(self._select_matching(criteria, sa.true()).limit(1)).first() is not None
 
+    def find_keys(self, criteria: Sequence[Any]) -> Sequence[Any]:
+        """Return the primary keys of the rows that match the criteria."""
+        return self.session.execute(self._select_matching(criteria, *self.model.key_attributes)).all()
 
-def exists(session: orm.Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> bool:
-    """Return whether any row matches the criteria."""
-    return session.execute(_select_matching(model, criteria, sa.true()).limit(1)).first() is not None
+    def _select_matching(self, criteria: Sequence[Any], *columns: Any) -> Any:
+        model = self.model
+        return sa.select(*columns).select_from(model.model).where(*Expressions(criteria).for_session(model.entities))
+
+    def _read_rows(self, statement: Any) -> list[Any]:
+        rows = fetch_unique(self.session.execute(statement.options(*options(self.model, self.load))))
+        self._complete([row[0] for row in rows])
+        return rows
+
+    def _complete(self, entities: list[M]) -> None:
+        """Make the session's objects match those that the fast path loads."""
+        loaded: list[Any] = list(self.session.identity_map.values())
+        for entity in loaded:
+            model_of(entity.__class__).note_loaded(entity)
+        sort_collections(entities, self.load)
 
 
 def options(model: ModelInfo[Any], load: Sequence[Any] = ()) -> list[Any]:
@@ -73,23 +96,12 @@ def options(model: ModelInfo[Any], load: Sequence[Any] = ()) -> list[Any]:
     return [*chosen, *_defaults(model, *relationships)]
 
 
-def prepare_for_detaching(session: orm.Session) -> None:
-    """Call `note_loaded` for every object in a session, so that the objects match those loaded by the fast path."""
-    entities: list[Any] = list(session.identity_map.values())
-    for entity in entities:
-        model_of(entity.__class__).note_loaded(entity)
+def fetch_unique(result: Any) -> list[Any]:
+    """Return one row for each object in the first column, which a joined eager load of a collection repeats."""
+    return list(map(tuple, result.unique(lambda row: id(row[0]))))
 
 
-def _rows(session: orm.Session, statement: Any, load: Sequence[Any]) -> list[Any]:
-    # A joined eager load of a collection repeats the parent object.
-    result = session.execute(statement).unique(lambda row: id(row[0]))
-    rows = list(map(tuple, result))
-    prepare_for_detaching(session)
-    _sort_collections([row[0] for row in rows], load)
-    return rows
-
-
-def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
+def sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
     """Sort each loaded collection by primary key, unless its relationship has an `order_by`.
 
     The fast path returns collections in primary key order too. Without sorting, a Session's order would depend on the
@@ -108,10 +120,6 @@ def _sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
 
 def _primary_key(entity: Any) -> Any:
     return sa.inspect(entity).identity or ()
-
-
-def _select_matching(model: ModelInfo[Any], criteria: Sequence[Any], column: Any) -> Any:
-    return sa.select(column).select_from(model.model).where(*Expressions(criteria).for_session(model.entities))
 
 
 @cache
