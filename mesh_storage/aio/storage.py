@@ -726,6 +726,8 @@ class AsyncMeshStorage(AsyncStorageView):
             options.check()
         context = AsyncUnitOfWorkContext(self, self._pool, options, commits)
         context.is_callers = not read_only
+        # A listener that selects a tenant at checkout must see the context in which the block is opened.
+        context.is_lazy = not self._pool.listeners.current().sets_state_at_checkout
         if replica is not False or after is not None or max_lag is not None:
-            context.reader = AsyncReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag))
+            context.reader = AsyncReplicaReader(self._replicas, ReplicaRequirements(replica, after, max_lag), options)
         return context

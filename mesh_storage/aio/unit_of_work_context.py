@@ -10,10 +10,9 @@ from types import TracebackType
 from typing import NoReturn
 
 from mesh_storage.aio.concurrency import current_owner
-from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.postgres.transaction import NO_CONNECTION, AsyncTransaction
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
@@ -44,6 +43,10 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     owner: object = None
     """The task or thread that made this the value of `CALLERS_UNIT`, until the block ends."""
     _outer: AsyncUnitOfWorkContext | None = None
+    is_lazy = False
+    """Whether the first statement acquires the connection, as in a Session. Otherwise, entering the block does."""
+    transaction_class = AsyncTransaction
+    """The class of a lazy transaction."""
     is_observed = True
     """Whether this unit of work starts its own span, if telemetry is enabled."""
 
@@ -51,7 +54,6 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
-        self._lender: AsyncPool | AsyncLazyUnitOfWorkContext = pool
         self._options = options
         self._commits = commits
         self._is_open = False
@@ -68,13 +70,23 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             None if observer is None or self._options.overflow or not self.is_observed else observer.begin(self.retry)
         )
         try:
-            self.transaction = await (self.reader or self._lender).acquire(self._options)
+            if self.is_lazy:
+                if not self._pool.is_ready:
+                    await self._pool.make_ready(self._options.timeout)
+                transaction = self.transaction_class(self._pool, NO_CONNECTION, self._options)
+                transaction.is_waiting = True
+                transaction.opened_at = self._started_at
+                if self.reader is not None:
+                    transaction.acquire_replica = self.reader.acquire
+            else:
+                transaction = await (self.reader or self._pool).acquire(self._options)
         except BaseException as error:
             self._is_open = False
             if telemetry is not None:
                 telemetry.end(error)
             raise
-        self._uow = AsyncUnitOfWork(self.transaction, telemetry)
+        self.transaction = transaction
+        self._uow = AsyncUnitOfWork(transaction, telemetry)
         if self.is_callers or self.handler is not None:
             outer = CALLERS_UNIT.get()
             self.owner = current_owner()
@@ -174,24 +186,14 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 
 
 class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
-    """A unit of work that acquires its connection on first use. The slow-log timer starts at that point."""
+    """The unit of work of a handler that may wait for something else first. The slow log omits that time."""
 
-    transaction_class = AsyncLazyTransaction
-
-    async def __aenter__(self) -> AsyncUnitOfWork:
-        self._lender = self
-        return await super().__aenter__()
-
-    async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
-        """Return a lazy transaction instead of acquiring a connection from the pool."""
-        self._lazy = self.transaction_class(self._pool, options)
-        return self._lazy
+    is_lazy = True
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._started_at = self._lazy.connected_at or now()
-        await self._lazy.abandon()
+        self._started_at = self.transaction.connected_at or now()
         await super().__aexit__(kind, error, traceback)
 
 

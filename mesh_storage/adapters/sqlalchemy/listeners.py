@@ -44,6 +44,8 @@ class Listeners:
     on_statement: bool
     per_caller: str | None
     """A description of the first listener that could set per-caller state."""
+    sets_state_at_checkout: bool = False
+    """Whether such a listener runs when a connection is acquired."""
 
 
 _NO_LISTENERS = Listeners(
@@ -120,20 +122,21 @@ class ListenerTracker:
     def _read(self) -> Listeners:
         queues = [(event, queue, queue.copy()) for event, queue in self._queues]
         by_event: dict[str, list[Listener]] = {event: [] for event, _, _ in queues}
-        reasons: list[str] = []
+        reasons: dict[str, str] = {}
         for event, _, listeners in queues:
             for listener in listeners:
                 name = _name_of(listener)
                 if not name.startswith(_LIBRARY):
                     by_event[event].append(listener)
                     if event not in _SHAREABLE_EVENTS and not name.startswith(_OBSERVERS):
-                        reasons.append(f"the {event} listener {name}")
+                        reasons.setdefault(event, f"the {event} listener {name}")
         current = Listeners(
             by_event,
             on_checkout=any(map(by_event.get, _CHECKOUT_EVENTS)),
             on_transaction=any(map(by_event.get, _TRANSACTION_EVENTS)),
             on_statement=any(map(by_event.get, _STATEMENT_EVENTS)),
-            per_caller=reasons[0] if reasons else None,
+            per_caller=next(iter(reasons.values()), None),
+            sets_state_at_checkout="checkout" in reasons or "engine_connect" in reasons,
         )
         # One assignment replaces the whole snapshot, so that threads need no lock.
         self._snapshot = (

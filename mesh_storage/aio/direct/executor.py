@@ -11,9 +11,9 @@ from mesh_storage.aio.direct.batcher import AsyncBatcher
 from mesh_storage.aio.direct.call import AsyncCall, MethodCall
 from mesh_storage.aio.direct.shared import AsyncSharedState
 from mesh_storage.aio.lease import AsyncLease
-from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
 from mesh_storage.aio.postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio.postgres.shards import load_shard_map
+from mesh_storage.aio.postgres.transaction import NO_CONNECTION, AsyncTransaction
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.aio.unit_of_work_context import CALLERS_UNIT, AsyncUnitOfWorkContext
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
@@ -204,7 +204,7 @@ class AsyncCallExecutor:
 
     def unconnected(self) -> AsyncUnitOfWork:
         """Return a unit of work without a connection, for reading repository attributes that need no statement."""
-        return AsyncUnitOfWork(AsyncLazyTransaction(self.shared.pool, self._by_mode[CallMode.READ]), None)
+        return AsyncUnitOfWork(AsyncTransaction(self.shared.pool, NO_CONNECTION, self._by_mode[CallMode.READ]), None)
 
     def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> AsyncUnitOfWorkContext:
         options = self.options
@@ -221,7 +221,8 @@ class AsyncCallExecutor:
         context = AsyncUnitOfWorkContext(storage, self.shared.pool, transaction_options)
         context.retry = retry
         if options.replica:
-            context.reader = AsyncReplicaReader(self.shared.replicas, ReplicaRequirements(True, None, options.max_lag))
+            wanted = ReplicaRequirements(True, None, options.max_lag)
+            context.reader = AsyncReplicaReader(self.shared.replicas, wanted, transaction_options)
             context.reader.failed_before = retry is not None and retry.failures > 0
         return context
 

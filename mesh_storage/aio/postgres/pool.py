@@ -42,7 +42,7 @@ from mesh_storage.aio.postgres.connection import AsyncServerConnection
 from mesh_storage.aio.postgres.connection_limit import AsyncConnectionLimit
 from mesh_storage.aio.postgres.engine import create_engine
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio.postgres.transaction import NO_CONNECTION, AsyncTransaction
 from mesh_storage.aio.postgres.transaction_setup import Pooler
 from mesh_storage.aio.postgres.worker_monitor import AsyncWorkerMonitor
 from mesh_storage.errors import TOO_MANY_CONNECTIONS, MeshStorageError, StorageTimeoutError, UnavailableError
@@ -103,6 +103,8 @@ class AsyncPool:
         self.server = server
         self._settings = settings
         self._opening = opening
+        self.is_ready = False
+        """Whether the server has been checked, and the pool has not been closed since."""
         self._connect_arguments = dict(server.connect)
         self._engine = create_engine(self._connect_arguments, AsyncServerConnection)
         self.listeners = ListenerTracker(self._engine, are_trusted=settings.auto_batch == "always")
@@ -147,6 +149,12 @@ class AsyncPool:
         if running_loop() is not self._loop:
             self._bind_to_loop()
 
+    async def make_ready(self, timeout: float | None) -> None:
+        """Open a lazy storage, or raise `ClosedError`."""
+        self.check_caller()
+        check_open(closed=self.closed)
+        await self.checked_server(None if timeout is None else now() + timeout)
+
     async def checked_server(self, deadline: float | None = None) -> Server:
         """Return the server. On the first use of a lazy storage, wait until it has been started and checked."""
         if (opening := self._opening) is not None:
@@ -160,10 +168,13 @@ class AsyncPool:
             self._use(server)
         return self.server
 
-    async def acquire(self, options: TransactionOptions, until: float | None = None) -> AsyncTransaction:  # noqa: C901, PLR0912, PLR0915 - function calls would slow down this hot path
+    async def acquire(  # noqa: C901, PLR0912, PLR0915 - function calls would slow down this hot path
+        self, options: TransactionOptions, until: float | None = None, waiting: AsyncTransaction | None = None
+    ) -> AsyncTransaction:
         """Acquire a connection and return its transaction.
 
         If `until` is given, stop waiting at that time. End the transaction with `release` or a `with` block.
+        `waiting` is a lazy transaction. Giving it the connection is faster, so the pool does that where it can.
 
         Raises:
             ClosedError: The pool is closed.
@@ -216,11 +227,18 @@ class AsyncPool:
                         check_open(closed=self.closed)
                         connection = await self._idle_connection()
                         continue
-                transaction = AsyncTransaction(self, connection, options, deadline)
+                connection.deadline = deadline
+                connection.unreplicated = connection.has_written = False
                 listeners = self.listeners.current()
-                if not (listeners.on_checkout or listeners.on_transaction or connection.events.needs_checkout):
+                has_events = listeners.on_checkout or listeners.on_transaction or connection.events.needs_checkout
+                if waiting is not None and not has_events and waiting.state is OPEN and self._isolation is None:
+                    transaction = waiting
+                    transaction.checkout.connection = connection
                     break
-                if await self._check_out(transaction, listeners, until, is_replacement=is_replacement):
+                transaction = AsyncTransaction(self, connection, options)
+                if not has_events or await self._check_out(
+                    transaction, listeners, until, is_replacement=is_replacement
+                ):
                     break
                 connection = None
                 is_replacement = True
@@ -244,6 +262,9 @@ class AsyncPool:
         if transaction.state is not OPEN:  # Another transaction may be using the connection by now.
             return
         connection = transaction.checkout.connection
+        if connection is NO_CONNECTION:
+            await transaction.abandon()
+            return
         transaction.checkout.fall_back = None
         try:
             if transaction.is_reusable() and connection in self._lent and not connection.events.needs_checkin:
@@ -263,6 +284,7 @@ class AsyncPool:
     async def close(self) -> None:
         """Close the idle connections. Connections in use are closed when they are released."""
         self.closed = True
+        self.is_ready = False
         self._limit.close()
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         await self._discard_idle()
@@ -288,6 +310,7 @@ class AsyncPool:
         if self.observer is not None:
             self.observer.open(self, server)
         self._opening = None
+        self.is_ready = not self.closed
 
     def _start_empty(self) -> None:
         self._idle = deque[AsyncServerConnection]()

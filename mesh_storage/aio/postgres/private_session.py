@@ -96,6 +96,7 @@ async def read_in_session(
     rows: Parameters = ALL_ROWS,
 ) -> T:
     """Call a function that reads a model's rows with a private session."""
+    await transaction.connect()
     await _flush_shared_session(transaction, model.read_footprint, rows)
     # A read-only unit of work must not leave a transaction open between calls. If the private session begins a
     # transaction in such a unit of work, this call ends that transaction.
@@ -103,7 +104,7 @@ async def read_in_session(
     try:
         result = await _run(transaction, model.read_footprint, lambda session: work(session, *args))
     except MeshStorageError as error:
-        if transaction.checkout.fall_back is None or not await transaction.checkout.fall_back(error):
+        if transaction.checkout.fall_back is None or not await transaction.checkout.fall_back(transaction, error):
             raise
         return await read_in_session(transaction, model, work, *args, rows=rows)
     transaction.has_results = True

@@ -157,16 +157,16 @@ class AsyncReplicaReader:
     failed_before = False
     """Whether the previous attempt failed, in which case this attempt reads from the primary."""
 
-    def __init__(self, replicas: AsyncReplicas, wanted: ReplicaRequirements) -> None:
+    def __init__(self, replicas: AsyncReplicas, wanted: ReplicaRequirements, options: TransactionOptions) -> None:
+        wanted.check(options)
         self._replicas = replicas
         self._wanted = wanted
-        self._options = TransactionOptions()
+        self._options = options
         self._deadline: float | None = None
         self._limit = replicas.timeout
 
     async def acquire(self, options: TransactionOptions) -> AsyncTransaction:
         """Acquire a connection to a replica that meets the requirements, or else to the primary."""
-        self._wanted.check(options)
         self._options = options
         self._deadline = None if options.timeout is None else now() + options.timeout
         if not self._replicas.all:
@@ -253,7 +253,7 @@ class AsyncReplicaReader:
         if reason is None:
             if self._wanted.needs_freshness:
                 replica.backoff.behind.forget()
-            transaction.checkout.fall_back = partial(self._move, replica, transaction)
+            transaction.checkout.fall_back = partial(self._move, replica)
         return reason or transaction
 
     def _fail(self, replica: AsyncReplica, begun: float, end: float) -> None:

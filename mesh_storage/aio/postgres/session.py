@@ -228,7 +228,9 @@ class AsyncJoinedSession(HookedSession):
         joined = self._joined
         if savepoint is not None and savepoint in self._splits:
             self._splits[savepoint][1].undo()
-        if not self._following_rollback and joined.is_idle() and not joined.connection.sqlalchemy.in_transaction():
+        if self._following_rollback or joined.is_waiting:
+            return
+        if joined.is_idle() and not joined.connection.sqlalchemy.in_transaction():
             joined.fail(
                 MeshStorageError(
                     "a session.begin() block raised, and the whole unit of work was rolled back; use savepoint()"

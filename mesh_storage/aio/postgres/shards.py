@@ -16,6 +16,7 @@ async def is_single_server(transaction: AsyncTransaction) -> bool:
     """
     if transaction.pool.is_distributed:
         return False
+    await transaction.connect()
     connection = transaction.connection
     if connection.is_distributed is None:
         ((is_distributed,),) = await transaction.fetch_all(IS_DISTRIBUTED)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from psycopg.sql import Literal
 
 from mesh_storage.aio.postgres.deadline_connection import IDLE
-from mesh_storage.aio.postgres.lazy_transaction import AsyncLazyTransaction
+from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.postgres.statement import Statement
 
 _MARK = "hashtextextended({}, CAST(CAST(CAST('mesh_state' AS regclass) AS oid) AS bigint))"
@@ -30,8 +30,8 @@ END_PREDECESSORS = Statement(
 )
 
 
-class AsyncTaskTransaction(AsyncLazyTransaction):
-    """A lazy transaction that is fenced by a task's lease."""
+class AsyncTaskTransaction(AsyncTransaction):
+    """A transaction that is fenced by a task's lease."""
 
     _is_set_up = False
 

@@ -10,9 +10,9 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Protocol, Self, TypeVar, TypeVarTuple
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, TypeVarTuple
 
 import psycopg
 import sqlalchemy.exc
@@ -95,26 +95,47 @@ class AsyncLender(Protocol):
     delivery_numbers: NumberReserve
     workers: AsyncWorkerMonitor
 
-    async def acquire(self, options: TransactionOptions) -> AsyncTransaction: ...
+    async def acquire(
+        self, options: TransactionOptions, until: float | None = None, waiting: AsyncTransaction | None = None
+    ) -> AsyncTransaction: ...
 
     async def release(self, transaction: AsyncTransaction) -> None: ...
 
 
-@dataclass(slots=True, eq=False)
-class AsyncCheckout:
-    """One loan of a pooled connection. A transaction replaces it when it connects lazily or leaves a replica."""
+class _NoConnection:
+    """Looks like an idle connection, and stands in for one until a lazy transaction's first statement."""
 
-    pool: AsyncLender
-    connection: AsyncServerConnection
-    options: TransactionOptions
-    begin_mode: BeginMode
+    __slots__ = ()
+
+    pgconn = SimpleNamespace(transaction_status=IDLE)
+    is_shared = cancelled = has_session_state = has_written = False
+    aborted_by = None
+
+
+NO_CONNECTION: Any = _NoConnection()
+
+
+class AsyncCheckout:
+    """One loan of a pooled connection. A transaction replaces it when it moves to or from a replica."""
+
     failure: MeshStorageError | None = None
     is_lost: bool = False
     """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
     lent_at: float = 0.0
     """The time at which the connection was acquired. It is set only when telemetry is enabled."""
-    fall_back: Callable[[MeshStorageError], Awaitable[bool]] | None = None
+    fall_back: Callable[[AsyncTransaction, MeshStorageError], Awaitable[bool]] | None = None
     """On a replica, a callback that tries to move a failed transaction to the primary, and returns True on success."""
+
+    def __init__(self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions) -> None:
+        self.pool = pool
+        self.connection = connection
+        self.options = options
+        needs_begin = (
+            not (options.read_only or options.autocommit)
+            or pool.pooler is not None
+            or (options.isolation is not None and options.has_snapshot)
+        )
+        self.begin_mode: BeginMode = PIPELINED if needs_begin else AUTOCOMMIT
 
 
 class AsyncTransaction:
@@ -129,31 +150,30 @@ class AsyncTransaction:
     """The undo log of each open savepoint."""
     autocommitted: Committed = "no"
     """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
+    is_waiting = False
+    """Whether this is a lazy transaction that has not acquired its connection yet."""
+    acquire_replica: Callable[[TransactionOptions], Awaitable[AsyncTransaction]] | None = None
+    """The function that provides a lazy transaction's connection, if it should come from a replica."""
+    opened_at = 0.0
+    """The time from which a lazy transaction's timeout counts."""
+    connected_at: float | None = None
     warn_at_commit: Callable[[], None] | None = None
+    has_results = False
+    _changes_versions = False
+    _autocommit_prefix: tuple[bytes, ...] = ()
+    """The commands to send before a statement in autocommit mode."""
     _undo_log: UndoLog | None = None
     _lock_limit: tuple[bytes, ...] = ()
     """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
 
-    def __init__(
-        self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions, deadline: float | None
-    ) -> None:
+    def __init__(self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions) -> None:
         self.process = Process.current
         self.state = OPEN
-        self.has_results = False
         self.session: AsyncJoinedSession | None = None
-        needs_begin = (
-            pool.pooler is not None
-            or not (options.read_only or options.autocommit)
-            or (options.isolation is not None and options.has_snapshot)
-        )
-        self.checkout = AsyncCheckout(pool, connection, options, PIPELINED if needs_begin else AUTOCOMMIT)
-        is_relaxed = options.autocommit and options.durability == "relaxed"
-        self._autocommit_prefix: tuple[bytes, ...] = (RELAX_ONE,) if is_relaxed else ()
-        """The commands to send before a statement in autocommit mode."""
-        self._changes_versions = False
+        self.checkout = AsyncCheckout(pool, connection, options)
+        if options.autocommit and options.durability == "relaxed":
+            self._autocommit_prefix = (RELAX_ONE,)
         self._busy = threading.Lock()
-        connection.deadline = deadline
-        connection.unreplicated = connection.has_written = False
 
     @property
     def pool(self) -> AsyncLender:
@@ -170,6 +190,41 @@ class AsyncTransaction:
     @property
     def needs_begin(self) -> bool:
         return self.checkout.begin_mode is not AUTOCOMMIT
+
+    async def connect(self) -> None:
+        """Acquire the connection of a lazy transaction, if it has none yet. Raises the same errors as the pool."""
+        if not self.is_waiting:
+            return
+        if self.state is not OPEN or self.process.is_inherited or not self._busy.acquire(False):
+            raise self._unusable_error()
+        checkout = self.checkout
+        try:
+            if checkout.failure is not None:
+                raise failed_before(checkout.failure) from checkout.failure
+            options = checkout.options
+            if options.timeout is not None:
+                options = options.after(now() - self.opened_at)
+            if self.acquire_replica is None:
+                lent = await checkout.pool.acquire(options, None, self)
+            else:
+                lent = await self.acquire_replica(options)
+            if lent is not self:
+                await self._take_over(lent)
+            self.is_waiting = False
+            self.connected_at = now()
+        except MeshStorageError as error:  # A caller that catches this error must not commit the rest of its work.
+            checkout.failure = checkout.failure or error
+            raise
+        finally:
+            self._busy.release()
+
+    async def _take_over(self, lent: AsyncTransaction) -> None:
+        if self.state is not OPEN:  # The block ended while another task or thread was connecting.
+            await lent.pool.release(lent)
+            raise self._unusable_error()
+        # A repository may have asked for a transaction already.
+        lent.checkout.begin_mode = max(lent.checkout.begin_mode, self.checkout.begin_mode)
+        self.checkout = lent.checkout
 
     async def check_out(self, listeners: Listeners, until: float | None) -> None:
         """Prepare the transaction for listeners, and emit the checkout events in the caller's thread or task."""
@@ -192,7 +247,9 @@ class AsyncTransaction:
             checkout.begin_mode = max(checkout.begin_mode, WITH_EVENTS)
             events.needs_checkout = True  # A listener may attach options or other listeners to the `Connection`.
 
-    async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:
+    async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:  # noqa: C901 - function calls would slow down this hot path
+        if self.is_waiting:
+            await self.connect()
         checkout = self.checkout
         if statement.writes:
             if checkout.options.read_only:
@@ -208,7 +265,7 @@ class AsyncTransaction:
             else:
                 rows = await self.perform(checkout.connection.run, statement, parameters, self._autocommit_prefix)
         except MeshStorageError as error:
-            if checkout.fall_back is None or not await checkout.fall_back(error):
+            if checkout.fall_back is None or not await checkout.fall_back(self, error):
                 raise
             return await self.fetch_all(statement, parameters)
         self.has_results = True
@@ -299,6 +356,8 @@ class AsyncTransaction:
 
     async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
+        if self.is_waiting:
+            await self.connect()
         checkout = self.checkout
         if self.state is not OPEN or self.process.is_inherited or not self._busy.acquire(False):
             raise self._unusable_error()
@@ -369,6 +428,8 @@ class AsyncTransaction:
             return error
         if self.state is not OPEN:  # The connection was released, and another transaction may be using it by now.
             return self._unusable_error()
+        if self.is_waiting:
+            return self.fail(translate(error))
         connection = self.connection
         failure, is_lost = classify_error(
             error,
@@ -529,7 +590,7 @@ class AsyncTransaction:
         if self.session is not None and not has_failed:
             await self.in_session(self.session.prepare_commit)
 
-    async def commit(self) -> None:
+    async def commit(self) -> None:  # noqa: C901 - function calls would slow down this hot path
         """Commit all changes since the last commit or rollback.
 
         Raises:
@@ -538,6 +599,8 @@ class AsyncTransaction:
         """
         if self.session is not None or self.savepoints or self.state is not OPEN or self.process.is_inherited:
             await self.prepare_commit()
+        if self.is_waiting and await self._commit_unconnected():
+            return
         connection = self.checkout.connection
         options = self.checkout.options
         status = connection.pgconn.transaction_status
@@ -580,6 +643,17 @@ class AsyncTransaction:
         if self.checkout.begin_mode is WITH_CHECKOUT and self.connection.is_shared and not self.connection.closed:
             # The caller may still hold the `Connection`, which would begin with the previous caller's settings.
             await self.perform(self.begin)
+
+    async def _commit_unconnected(self) -> bool:
+        """Commit a transaction that has sent nothing, and return True, unless it has to connect for the commit."""
+        options = self.options
+        if self.checkout.failure is not None:
+            await self._reject_commit()
+        if options.fence or options.position or self.session is not None:
+            await self.connect()
+            return False
+        options.after(now() - self.opened_at)
+        return True
 
     async def _commit(self) -> None:
         connection = self.checkout.connection
@@ -630,11 +704,15 @@ class AsyncTransaction:
             raise self.checkout.failure from error
 
     async def _rollback(self) -> None:
-        connection = self.connection
-        connection.has_written = False
         failure = self.checkout.failure
         self._end_writes(UndoLog.settle if failure and failure.committed == "locally" else UndoLog.undo)
         self.checkout.failure = None
+        if self.is_waiting:
+            if self.session is not None:
+                await call_sqlalchemy(self.session.follow_rollback)
+            return
+        connection = self.connection
+        connection.has_written = False
         with connection.grace():
             try:
                 if self.session is not None:
@@ -686,10 +764,18 @@ class AsyncTransaction:
 
     async def after_interrupt(self) -> None:
         """Limit cleanup to the grace period. If a statement was cancelled, disconnect so that the server rolls back."""
+        if self.is_waiting:
+            return
         connection = self.connection
         connection.deadline = min(now(), connection.deadline or now())
         if connection.cancelled and not self._busy.locked():
             await connection.discard()
+
+    async def abandon(self) -> None:
+        """Close a lazy transaction that never acquired a connection."""
+        self.state = RELEASED
+        if self.session is not None:
+            await call_sqlalchemy(self.session.close)
 
     async def close(self) -> bool:
         """Roll back uncommitted work, reset the session state, and return whether the connection can be reused."""

@@ -328,6 +328,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         limit = validation.integer("limit", limit, 1, MAX_ROWS)
         if not receivers:
             return []
+        await self._transaction.connect()
         if scan_hints.low_water_marks(self._transaction.connection).has_met_hidden:
             # Undo the claim of another tenant's delivery before any other transaction can see it.
             self._transaction.require_transaction()

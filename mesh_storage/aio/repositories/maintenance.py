@@ -78,6 +78,7 @@ class AsyncMaintenance(AsyncDeliveryQueue):
 
         The scan resumes where the connection's previous call ended. At the end, it wraps around to that position.
         """
+        await self._transaction.connect()
         progress = purge_progress(self._transaction.connection)
         # Reset the purge progress on rollback, because a rollback restores the deleted messages.
         self._transaction.undo_log.before.append(progress.forget)

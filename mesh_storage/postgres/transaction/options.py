@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, get_args
 
-from mesh_storage.errors import InvalidInputError
+from mesh_storage.errors import InvalidInputError, StorageTimeoutError
 from mesh_storage.postgres.transaction.fence import Fence
 from mesh_storage.util.flags import flag_error
 
@@ -65,6 +65,18 @@ class TransactionOptions(NamedTuple):
             isolation=self.isolation or (level if level in _ISOLATIONS else None),
             read_only=self.read_only or bool(given.get("postgresql_readonly")),
         )
+
+    def after(self, seconds: float) -> TransactionOptions:
+        """Return the options with the part of the timeout that remains after this time.
+
+        Raises:
+            StorageTimeoutError: No time remains.
+        """
+        if self.timeout is None:
+            return self
+        if seconds >= self.timeout:
+            raise StorageTimeoutError("the unit of work exceeded its timeout")
+        return self._replace(timeout=max(0.001, round(self.timeout - seconds, 3)))
 
     def check_writable(self) -> None:
         if self.read_only:
