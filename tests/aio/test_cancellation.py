@@ -29,7 +29,7 @@ from tests.aio.conftest import (
     storage_at_rest,
 )
 from tests.conftest import FROZEN_S, frozen
-from tests.support.helpers import at_commit
+from tests.support.helpers import at_commit, occupied_async
 from tests.support.tcp_proxy import Relay, relayed
 from tests.support.timing import repeat_if_slow, within
 
@@ -232,7 +232,7 @@ def test_canceling_task_during_watch_releases_connection(run_at_rest: RunAtRest,
 
 def test_canceling_task_waiting_for_pool_leaks_no_connection(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
-        async with storage.begin() as held:
+        async with occupied_async(storage) as held:
             tasks = [asyncio.create_task(put(storage, f"waiter {number}")) for number in range(10)]
             await asyncio.sleep(0)  # Let all tasks start waiting for the pool.
             for task in tasks[:9]:

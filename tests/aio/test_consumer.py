@@ -13,7 +13,7 @@ from mesh_storage import Delivery, InvalidInputError, MeshStorageError
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from tests.aio.conftest import Run
 from tests.support import helpers
-from tests.support.helpers import message
+from tests.support.helpers import message, occupied_async
 
 
 async def with_messages(url: str, count: int, work: Callable[[AsyncMeshStorage], Any]) -> tuple[list[str], int, str]:
@@ -196,7 +196,7 @@ def test_handler_cannot_use_its_unit_of_work_while_another_task_connects_it(run_
         stop = asyncio.Event()
 
         async def handle(uow, _):
-            async with storage.begin():  # Hold the only connection, so that the first call waits for it.
+            async with occupied_async(storage):  # Hold the only connection, so that the first call waits for it.
                 calls = [asyncio.create_task(uow.state.count()) for _ in range(2)]
                 await asyncio.wait(calls[1:])
             results.extend(await asyncio.gather(*calls, return_exceptions=True))

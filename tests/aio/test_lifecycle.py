@@ -17,6 +17,7 @@ import pytest
 from mesh_storage import ClosedError, Mesh
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import Run, RunAtRest, Watch, assert_eventually, each_loop, opened, put
+from tests.support.helpers import occupied_async
 from tests.support.processes import python
 
 pytestmark = [pytest.mark.slow, each_loop]
@@ -86,7 +87,7 @@ def test_closing_async_storage_immediately_fails_tasks_waiting_for_connection(
 ) -> None:
     async def main() -> None:
         storage = await opened(mesh_storage_url, pool_size=1, pool_timeout=60)
-        async with storage.begin() as uow:
+        async with occupied_async(storage) as uow:
             waiters = [asyncio.create_task(put(storage, "never")) for _ in range(3)]
             await asyncio.sleep(0)  # Let the tasks start waiting for the pool.
             await storage.close()

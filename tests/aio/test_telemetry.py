@@ -14,7 +14,7 @@ from mesh_storage import SerializationError, Settings, UnavailableError, aio
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.aio.instrumented_repository import STREAMS
 from tests.aio.conftest import Run, assert_eventually, put
-from tests.support.helpers import message
+from tests.support.helpers import message, occupied_async
 from tests.telemetry.recorder import Recorder
 
 POOL = "db.client.connection."
@@ -85,7 +85,7 @@ def test_async_metrics_count_retries_connections_and_pool_waits(run: Run, mesh_s
     async def main() -> None:
         async with opened(mesh_storage_url, recorder, statistics=True, pool_size=1, pool_timeout=0.5) as storage:
             await storage.run(work)
-            async with storage.begin():
+            async with occupied_async(storage):
                 waiting = asyncio.create_task(put(storage, "never"))
                 await assert_eventually(lambda: recorder.by(f"{POOL}pending_requests") == {(): 1})
                 with pytest.raises(UnavailableError):

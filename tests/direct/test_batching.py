@@ -27,7 +27,7 @@ from mesh_storage.sync.direct.batch_queue import MAX_BATCH_SIZE
 from tests.support import batches, reusable_database
 from tests.support.batches import batched, outcomes, started
 from tests.support.both_apis import unwrapped, without_pooler
-from tests.support.helpers import at_once, executed, in_order, message, node, opened, trigger
+from tests.support.helpers import at_once, executed, in_order, message, node, occupied, opened, trigger
 from tests.support.postgres_servers import reconfigure
 from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
@@ -259,7 +259,7 @@ def test_storages_that_batch_the_same_keys_in_opposite_orders_do_not_deadlock(
 
 def test_call_that_times_out_in_the_queue_is_not_sent(storage: MeshStorage) -> None:
     patient, hasty = storage.with_options(timeout=30), storage.with_options(timeout=0.02)
-    with ThreadPoolExecutor(1) as thread, storage.begin(), storage.begin(), storage.begin(), storage.begin():
+    with ThreadPoolExecutor(1) as thread, occupied(storage), occupied(storage), occupied(storage), occupied(storage):
         waiting = thread.submit(patient.state.put, "patient", b"")
         with pytest.raises(StorageTimeoutError, match="before its batch was sent") as raised:
             hasty.state.put("hasty", b"")

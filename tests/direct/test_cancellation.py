@@ -16,7 +16,7 @@ from mesh_storage import MeshStorage, MeshStorageError
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, started
-from tests.support.helpers import at_once, message, opened, trigger
+from tests.support.helpers import at_once, message, occupied, opened, trigger
 from tests.support.processes import eventually, holds_in_a_child
 
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -141,7 +141,7 @@ def test_forked_child_batches_and_polls_without_sending_the_calls_of_its_parent(
 
     with opened(mesh_storage_url, pool_size=1) as storage:
         with started(storage, [partial(storage.messages.claim, "b", wait=600)]) as (polling,):
-            blocking = storage.begin()
+            blocking = occupied(storage)
             blocking.__enter__()
             with started(storage, [partial(storage.node_states.merge, "a", {"parent": 1})]) as (merging,):
                 holds = holds_in_a_child(in_child)

@@ -15,7 +15,17 @@ from mesh_storage.util import gc_pacing
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, waiting_calls
 from tests.support.both_apis import without_pooler
-from tests.support.helpers import executed, in_order, listening, logged, message, opened, trigger
+from tests.support.helpers import (
+    executed,
+    in_order,
+    listening,
+    logged,
+    message,
+    occupied,
+    occupied_async,
+    opened,
+    trigger,
+)
 from tests.support.processes import eventually, holds_in_a_child
 from tests.support.tcp_proxy import relayed
 
@@ -39,7 +49,7 @@ def run(url, body, **settings):
 @pytest.mark.extended
 def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
     async def body(storage):
-        async with storage.begin():
+        async with occupied_async(storage):
             errors = await asyncio.gather(*map(storage.state.find, "k" * 5000), return_exceptions=True)
         assert {(type(error), error.retryable) for error in errors} == {(UnavailableError, True)}
 
@@ -51,7 +61,7 @@ def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
 def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storage_url, within):
     async def body(storage):
         messages = storage.with_options(within=within).messages
-        async with storage.begin():
+        async with occupied_async(storage):
             tasks = [asyncio.create_task(messages.send(message(number))) for number in range(1000)]
             heartbeat = asyncio.create_task(storage.node_states.put("a", {}))
             while not tasks[-1].done():
@@ -118,7 +128,7 @@ def test_writes_to_a_locked_table_fail_together(open_storage, mesh_storage_url):
 
 
 def test_long_poll_outlasts_the_timeout_of_its_view_while_the_pool_is_busy(open_storage, mesh_storage_url):
-    with open_storage(mesh_storage_url, pool_size=1) as storage, storage.begin():
+    with open_storage(mesh_storage_url, pool_size=1) as storage, occupied(storage):
         assert storage.with_options(timeout=0.05).messages.claim("b", wait=0.3) == []
 
 

@@ -21,6 +21,7 @@ from mesh_storage import AlreadyExistsError, MeshStorage, SerializationError, Se
 from mesh_storage.telemetry.server_gauges import Gauge, Statistics
 from mesh_storage.testing import Databases, NodeFactory
 from tests.docs.conftest import DOCS
+from tests.support.helpers import occupied
 from tests.support.processes import eventually
 
 DASHBOARD: dict[str, Any] = json.loads((DOCS / "telemetry-dashboard.json").read_text())
@@ -60,8 +61,8 @@ def emitted(mesh_storage_databases: Databases) -> Iterator[Emitted]:
         with MeshStorage.open(settings=settings, telemetry=telemetry) as storage:
             storage.run(work)
             storage.state.get("k")
-            with storage.begin(), pytest.raises(UnavailableError), storage.begin():
-                pass
+            with occupied(storage), pytest.raises(UnavailableError), storage.begin() as uow:
+                uow.state.count()
             with pytest.raises(AlreadyExistsError), storage.begin() as uow:
                 NodeFactory.create_batch(2, uow=uow, name="taken")
             assert storage._pool.observer is not None

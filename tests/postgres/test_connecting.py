@@ -120,13 +120,13 @@ def test_connect_timeout_covers_all_unresponsive_hosts_together(
         assert (health.ok, health.connected) == (False, False)
 
     def begin_with_timeout() -> None:
-        with pytest.raises(StorageTimeoutError) as late, storage.begin(timeout=1):
-            pass
+        with pytest.raises(StorageTimeoutError) as late, storage.begin(timeout=1) as uow:
+            uow.state.count()
         assert late.value.retryable
 
     def begin() -> None:
-        with pytest.raises(UnavailableError), storage.begin():
-            pass
+        with pytest.raises(UnavailableError), storage.begin() as uow:
+            uow.state.count()
 
     def open_another() -> None:
         with pytest.raises(UnavailableError), opens(url, connect_timeout=3):
@@ -146,8 +146,8 @@ def test_connect_timeout_covers_all_unresponsive_hosts_together(
 
 def give_up(where: Settings) -> None:
     with MeshStorage(where, open_server(where)) as storage:
-        with suppress(StorageTimeoutError), storage.begin(timeout=0.2):
-            pass
+        with suppress(StorageTimeoutError), storage.begin(timeout=0.2) as uow:
+            uow.state.count()
         assert eventually(lambda: not connecting())
 
 
@@ -155,8 +155,8 @@ def give_up_asyncio(where: Settings) -> None:
     async def main() -> None:
         async with AsyncMeshStorage(where, open_server(where)) as storage:
             with suppress(StorageTimeoutError):
-                async with storage.begin(timeout=0.2):
-                    pass
+                async with storage.begin(timeout=0.2) as uow:
+                    await uow.state.count()
 
     asyncio.run(main())
 
@@ -191,8 +191,8 @@ def test_connect_starts_with_next_host_after_timed_out_attempt(
 ) -> None:
     where = Settings(url=SecretStr(through(frozen_port, door.port)))
     with MeshStorage(where, open_server(where)) as storage:
-        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05):
-            pass
+        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05) as uow:
+            uow.state.count()
         assert eventually(lambda: not connecting())
         put(storage)
     assert count_attempts(frozen_host) == 1
@@ -260,14 +260,14 @@ def test_timeout_covers_slow_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> None
     with MeshStorage(where, open_server(where)) as storage:
 
         def give_up() -> None:
-            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5):
-                pass
+            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.5) as uow:
+                uow.state.count()
 
         assert_best_time(2, lambda: measure(give_up))
         assert not has_returned.is_set()
         looked_up.set()
-        with pytest.raises(UnavailableError, match=r"db\.test"), storage.begin():
-            pass
+        with pytest.raises(UnavailableError, match=r"db\.test"), storage.begin() as uow:
+            uow.state.count()
 
 
 def test_connect_deadline_is_cleared_after_connecting(mesh_storage_url: str) -> None:

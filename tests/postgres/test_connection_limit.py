@@ -51,8 +51,8 @@ def hold_all(stack, storage):
 
 def is_refused(storage):
     """Ask for one more connection. On a busy machine, the timeout can expire before the server has refused it."""
-    with pytest.raises(StorageTimeoutError) as raised, storage.begin(timeout=0.2):
-        pass
+    with pytest.raises(StorageTimeoutError) as raised, storage.begin(timeout=0.2) as uow:
+        uow.state.count()
     return raised.value.sqlstate == "53300"
 
 
@@ -74,8 +74,8 @@ def test_call_names_the_limit_after_its_timeout(opens, url):
         hold_all(stack, storage)
         with pytest.raises(UnavailableError, match=r"timed out waiting.*allows no more connections") as refused:
             storage.state.put("k", b"")
-        with pytest.raises(StorageTimeoutError, match="allows no more connections"), storage.begin(timeout=0.5):
-            pass
+        with pytest.raises(StorageTimeoutError, match="allows no more connections"), storage.begin(timeout=0.5) as uow:
+            uow.state.count()
     assert (refused.value.retryable, refused.value.committed, refused.value.sqlstate) == (True, "no", "53300")
 
 
@@ -89,8 +89,11 @@ def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(open
         assert eventually(lambda: is_refused(storage))
         for api in ("aio", "sync"):
             monkeypatch.setattr(f"mesh_storage.{api}.postgres.pool.PoolEntry", connect_after_timeout)
-        with pytest.raises(StorageTimeoutError, match="allows no more connections") as late, storage.begin(timeout=1):
-            pass
+        with (
+            pytest.raises(StorageTimeoutError, match="allows no more connections") as late,
+            storage.begin(timeout=1) as uow,
+        ):
+            uow.state.count()
     assert late.value.sqlstate == "53300"
 
 
@@ -107,8 +110,8 @@ def test_batched_call_names_the_limit_after_its_timeout(opens, url):
 def test_empty_pool_connects_once_another_client_leaves(opens, url, admin):
     with opens(url, pool_timeout=30) as storage, ExitStack() as stack, ThreadPoolExecutor() as threads:
         others = occupy(stack, admin, url, LIMIT)
-        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2):
-            pass
+        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2) as uow:
+            uow.state.count()
         counting = threads.submit(storage.nodes.count)
         others[0].close()
         assert counting.result() == 0
@@ -117,12 +120,15 @@ def test_empty_pool_connects_once_another_client_leaves(opens, url, admin):
 def test_pool_regains_its_size_when_the_limit_is_raised(opens, url, admin):
     with opens(url, pool_size=2 * LIMIT) as storage, ExitStack() as stack:
         first = hold_all(stack, storage)
-        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2):
-            pass
+        with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.2) as uow:
+            uow.state.count()
         admin.execute(f"ALTER ROLE {conninfo_to_dict(url)['user']} CONNECTION LIMIT -1")
         assert len(first | hold_all(stack, storage)) == 2 * LIMIT
-        with pytest.raises(StorageTimeoutError, match=f"all {2 * LIMIT} were in use"), storage.begin(timeout=0.2):
-            pass
+        with (
+            pytest.raises(StorageTimeoutError, match=f"all {2 * LIMIT} were in use"),
+            storage.begin(timeout=0.2) as uow,
+        ):
+            uow.state.count()
 
 
 def test_upgrade_gets_the_idle_connections_of_a_pool_that_hit_the_limit(opens, url, admin):

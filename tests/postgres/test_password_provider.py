@@ -29,6 +29,7 @@ from mesh_storage import (
 )
 from mesh_storage.aio import AsyncMeshStorage
 from tests.schema.alembic_environment import Environment
+from tests.support.helpers import occupied
 from tests.support.postgres_servers import execute, new_replication
 from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
@@ -217,8 +218,8 @@ def test_failure_of_provider_is_retryable(opens, account, failure):
 
     with opens(account.url, password_provider=provider, connect_timeout=2) as storage:
         outcomes.append(failure)
-        with pytest.raises(UnavailableError, match="password_provider") as raised, storage.begin():
-            pass
+        with pytest.raises(UnavailableError, match="password_provider") as raised, storage.begin() as uow:
+            uow.state.count()
         released.set()
         assert (raised.value.retryable, raised.value.committed) == (True, "no")
         assert "secret" not in str(raised.value)
@@ -268,7 +269,7 @@ def test_calls_share_an_open_connection_while_the_provider_fails(opens, account,
                 assert list(threads.map(read, range(200), timeout=60)) == [0] * 200
         finally:
             works.set()
-        with storage.begin(), storage.begin(), storage.begin(), storage.begin() as fourth:
+        with occupied(storage), occupied(storage), occupied(storage), storage.begin() as fourth:
             assert fourth.nodes.count() == 0
 
 
@@ -287,8 +288,8 @@ def test_failing_provider_is_not_called_for_each_request(opens, account, hangs):
     with opens(account.url, password_provider=provider) as storage:
         works.clear()
         for _ in range(100):
-            with pytest.raises(MeshStorageError), storage.begin(timeout=0.1):
-                pass
+            with pytest.raises(MeshStorageError), storage.begin(timeout=0.1) as uow:
+                uow.state.count()
         works.set()
         assert len(calls) < 20
         assert storage.with_options(within=30).nodes.count() == 0

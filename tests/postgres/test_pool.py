@@ -61,7 +61,7 @@ def test_finalizer_can_open_and_close_unit_of_work(storage: MeshStorage) -> None
         def __init__(self) -> None:
             self.me = self
             self.scope = storage.begin(read_only=True)
-            self.scope.__enter__()
+            self.scope.__enter__().state.find("k")
 
         def __del__(self) -> None:
             self.scope.__exit__(None, None, None)

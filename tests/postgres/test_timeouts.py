@@ -18,6 +18,7 @@ from mesh_storage import MeshStorage, Settings, StorageTimeoutError, Unavailable
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.sync.postgres.transaction import Transaction
 from tests.postgres.conftest import setting
+from tests.support.helpers import occupied
 from tests.support.processes import eventually
 from tests.support.timing import warm_up
 
@@ -28,10 +29,10 @@ def opened(url: str, **settings: Any) -> MeshStorage:
 
 @pytest.mark.parametrize("timeout", [None, 60])
 def test_exhausted_pool_raises_after_pool_timeout(mesh_storage_url: str, timeout: int | None) -> None:
-    with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage, storage.begin():
+    with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage, occupied(storage):
         begun = time.monotonic()
-        with pytest.raises(UnavailableError, match="pool_size"), storage.begin(timeout=timeout):
-            pass
+        with pytest.raises(UnavailableError, match="pool_size"), storage.begin(timeout=timeout) as uow:
+            uow.state.count()
         assert 0.2 <= time.monotonic() - begun < 10
 
 
@@ -42,11 +43,11 @@ def test_pool_serves_waiting_threads_in_fifo_order(mesh_storage_url: str) -> Non
 
         def take(name: str) -> None:
             with storage.begin() as uow:
-                order.append(name)
                 uow.state.put(name, b"")
+                order.append(name)
 
         threads = [threading.Thread(target=take, args=[name]) for name in ("second", "third")]
-        with storage.begin():
+        with occupied(storage):
             for waiting, thread in enumerate(threads, 1):
                 thread.start()
                 assert eventually(lambda waiting=waiting: len(storage._pool._semaphore._waiting) == waiting)
@@ -58,11 +59,11 @@ def test_pool_serves_waiting_threads_in_fifo_order(mesh_storage_url: str) -> Non
 
 def test_interrupt_while_waiting_for_pool_does_not_leak_connection(mesh_storage_url: str) -> None:
     with opened(mesh_storage_url, pool_size=1) as storage:
-        with storage.begin():
+        with occupied(storage):
             timer = threading.Timer(0.1, signal.pthread_kill, [threading.get_ident(), signal.SIGINT])
             timer.start()
-            with pytest.raises(KeyboardInterrupt), storage.begin():
-                pass
+            with pytest.raises(KeyboardInterrupt), storage.begin() as uow:
+                uow.state.count()
             timer.join()
         with storage.begin(timeout=30) as uow:
             uow.state.put("k", b"v")
@@ -74,7 +75,7 @@ def test_interrupt_during_connection_release_does_not_leak_connection(
     with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage:
         with monkeypatch.context() as interrupted:
             interrupted.setattr(Transaction, "is_reusable", lambda _: signal.raise_signal(signal.SIGINT))
-            with pytest.raises(KeyboardInterrupt), storage.begin():
+            with pytest.raises(KeyboardInterrupt), occupied(storage):
                 pass
         with storage.begin() as uow:
             uow.state.put("k", b"v")

@@ -37,7 +37,7 @@ from tests.replicas.conftest import (
     resume,
     settings_of,
 )
-from tests.support.helpers import listening
+from tests.support.helpers import listening, occupied, occupied_async
 from tests.support.postgres_servers import PostgresServer, Replication, execute, reconfigure
 from tests.support.processes import eventually, holds_in_a_child
 from tests.support.timing import assert_best_time
@@ -117,7 +117,7 @@ def test_frozen_primary_does_not_stall_replica_reads(
                 read(storage, after=position, max_lag=max_lag)
             time.sleep(10.1)  # The primary's position is queried again after half of `max_lag`.
             with frozen(own_servers.primary) as begun:
-                with storage.begin(max_lag=max_lag, **READING) as uow:
+                with occupied(storage, max_lag=max_lag, **READING) as uow:
                     waited = time.monotonic() - begun
                     assert uow.state.get("k").value == b"kept"
                     session = uow._transaction.connection
@@ -203,7 +203,7 @@ def test_replica_read_survives_terminated_session(servers: Replication, opens: O
     with opens(servers, application_name="doomed") as storage:
         put(storage, b"go on")
         servers.await_replay()
-        with storage.begin(isolation=isolation, timeout=30.0, **READING) as uow:
+        with occupied(storage, isolation=isolation, timeout=30.0, **READING) as uow:
             for standby in servers.standbys:
                 execute(
                     standby, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'doomed'"
@@ -280,7 +280,10 @@ def test_canceling_task_waiting_for_replica_leaks_no_connection(servers: Replica
                     await task
             resume(*servers.standbys)
             servers.await_replay()
-            async with storage.begin(after=after, **READING) as one, storage.begin(after=after, **READING) as two:
+            async with (
+                occupied_async(storage, after=after, **READING) as one,
+                occupied_async(storage, after=after, **READING) as two,
+            ):
                 places = {uow._transaction.connection.info.port for uow in (one, two)}
                 assert places == ports(*servers.standbys)
 
@@ -293,7 +296,7 @@ def test_canceling_task_waiting_for_replica_leaks_no_connection(servers: Replica
 def test_primary_fallback_that_outlives_its_unit_of_work_leaks_no_connection(servers: Replication) -> None:
     async def main() -> None:
         async with AsyncMeshStorage.open(settings=settings_of(servers, pool_size=1)) as storage:
-            async with storage.begin():  # noqa: SIM117 - holds the primary's only connection
+            async with occupied_async(storage):  # noqa: SIM117 - holds the primary's only connection
                 async with storage.unit_of_work(**READING) as uow:
                     await uow.state.find("k")
                     await uow._transaction.connection.close()

@@ -18,6 +18,7 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Settings, UnavailableError, schema
 from mesh_storage.embedded.server import EmbeddedServer
+from tests.support.helpers import occupied
 from tests.support.postgres_servers import reconfigure
 from tests.support.processes import ROOT, start_alembic
 
@@ -300,10 +301,10 @@ def test_open_storage_does_not_leak_password_after_password_rotation(with_passwo
         said = f"{storage!r} {vars(storage)!r} {storage.health()!r}"
         admin.execute("ALTER ROLE mesh PASSWORD 'another'")
         try:
-            with storage.begin():  # Occupy the only existing connection.
+            with occupied(storage):  # This takes the only existing connection.
                 health = storage.health()
-                with pytest.raises(UnavailableError) as error, storage.begin():
-                    pass
+                with pytest.raises(UnavailableError) as error, storage.begin() as uow:
+                    uow.state.count()
         finally:
             admin.execute(f"ALTER ROLE mesh PASSWORD '{CANARY}'".encode())
     assert health.error is not None

@@ -7,7 +7,7 @@ import pytest
 
 from mesh_storage import MeshStorage, MeshStorageError, StorageTimeoutError, UnavailableError, schema
 from tests.support import both_apis, reusable_database
-from tests.support.helpers import Raw
+from tests.support.helpers import Raw, occupied
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -18,7 +18,7 @@ def test_health_reports_status_fields_without_writing(storage: MeshStorage, raw:
     # Do not lock the system catalogs, because autovacuum writes to them while it holds a table lock.
     listed = raw.execute("SELECT quote_ident(tablename) FROM pg_tables WHERE schemaname = 'public'")
     tables = [row[0] for row in listed]
-    with storage.unit_of_work(), raw.transaction():
+    with occupied(storage), raw.transaction():
         # Detect writes with locks instead of the WAL position, because all databases of the server share the WAL.
         raw.execute(f"LOCK TABLE {', '.join(tables)} IN SHARE MODE")
         health = storage.health()

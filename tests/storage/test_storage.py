@@ -14,7 +14,7 @@ from mesh_storage import ClosedError, MeshStorage, Node, Settings, UnavailableEr
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.sync.bootstrap import open_server
 from tests.support.both_apis import opener, unwrapped
-from tests.support.helpers import logged, opened, refused
+from tests.support.helpers import logged, occupied, opened, refused
 
 
 @pytest.mark.parametrize("value", [3, 2.5, True, b"postgresql://h/d", [], SecretStr("postgresql://h/d")])
@@ -51,7 +51,7 @@ def test_storage_repr_shows_database_address_without_password(url: str, place: s
 @pytest.mark.parametrize(("api", "name"), [("sync", "MeshStorage"), ("asyncio", "AsyncMeshStorage")])
 @pytest.mark.extended
 def test_storage_repr_shows_pool_usage_and_open_state(api: str, name: str) -> None:
-    with opener(api) as opens, opens("memory:") as storage, storage.begin():
+    with opener(api) as opens, opens("memory:") as storage, occupied(storage):
         said = repr(unwrapped(storage))
     assert re.fullmatch(f"<{name} on embedded /.+/mesh: open, 1 of 10 connections in use>", said)
     assert repr(unwrapped(storage)).endswith(": closed>")

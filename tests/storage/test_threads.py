@@ -22,7 +22,7 @@ from sqlalchemy import text
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.support.helpers import HOUR, POLL, Raw, opened, put, stored
+from tests.support.helpers import HOUR, POLL, Raw, occupied, opened, put, stored
 from tests.support.processes import eventually, holds_in_a_child, python
 
 TTL = timedelta(seconds=0.6)
@@ -83,10 +83,10 @@ def test_closing_storage_fails_thread_waiting_for_connection(mesh_storage_url: s
 
     def wait() -> None:
         waiting.set()
-        with storage.begin():
-            pass
+        with storage.begin() as uow:
+            uow.state.count()
 
-    with storage.begin(), ThreadPoolExecutor(1) as threads:
+    with occupied(storage), ThreadPoolExecutor(1) as threads:
         waiter = threads.submit(wait)
         waiting.wait()
         storage.close()

@@ -12,6 +12,7 @@ import pytest
 
 from mesh_storage import MeshStorage
 from tests.support.both_apis import unwrapped
+from tests.support.helpers import occupied
 
 Call = Callable[[], Any]
 
@@ -52,7 +53,7 @@ def batched(storage: MeshStorage, calls: Iterable[Call]) -> Generator[list[Futur
     with ExitStack() as outer:
         with ExitStack() as connections:
             for _ in range(unwrapped(storage)._pool.size):
-                connections.enter_context(storage.begin())
+                connections.enter_context(occupied(storage))
             if (workers := unwrapped(storage)._executor.shared.workers) is not None:
                 workers._expires_at = 0  # With `citus_direct`, a batch needs the pool only to read the layout again.
             futures = outer.enter_context(started(storage, calls))

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -28,6 +28,7 @@ from mesh_storage import (
     Telemetry,
     UnitOfWork,
 )
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from tests.support.processes import eventually
 
 Raw = psycopg.Connection[Any]
@@ -118,6 +119,25 @@ def trigger(raw: Raw, body: str, definition: str) -> Generator[None]:
         yield
     finally:
         raw.execute("DROP FUNCTION injected CASCADE; DROP SEQUENCE calls")
+
+
+@contextmanager
+def occupied(storage: MeshStorage, **options: Any) -> Generator[UnitOfWork]:
+    """Open a block that holds a pooled connection from the start.
+
+    It sends no statement, which would take locks and show up in the statements and spans that tests count.
+    """
+    with storage.begin(**options) as uow:
+        uow._transaction.connect()
+        yield uow
+
+
+@asynccontextmanager
+async def occupied_async(storage: AsyncMeshStorage, **options: Any) -> AsyncGenerator[AsyncUnitOfWork]:
+    """Open a block of an async storage that holds a pooled connection from the start, like `occupied`."""
+    async with storage.begin(**options) as uow:
+        await uow._transaction.connect()
+        yield uow
 
 
 def backend(uow: UnitOfWork) -> int:

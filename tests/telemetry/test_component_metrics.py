@@ -14,7 +14,7 @@ from mesh_storage import Delivery, MeshStorage, StorageTimeoutError, Unavailable
 from mesh_storage.models.base import new_id
 from mesh_storage.sync.postgres.connection import ServerConnection
 from mesh_storage.testing import Databases, MessageFactory
-from tests.support.helpers import opened
+from tests.support.helpers import occupied, opened
 from tests.support.processes import eventually
 from tests.telemetry.recorder import Recorder
 
@@ -23,8 +23,8 @@ NAME = "db.client.connection.pool.name"
 
 
 def use(storage: MeshStorage) -> None:
-    with storage.begin():
-        pass
+    with storage.begin() as uow:
+        uow.state.count()
 
 
 def test_pool_metric_counts_idle_and_used_connections(mesh_storage_url: str, recorder: Recorder) -> None:
@@ -33,9 +33,9 @@ def test_pool_metric_counts_idle_and_used_connections(mesh_storage_url: str, rec
 
     with opened(mesh_storage_url, recorder.telemetry(), pool_size=3) as storage:
         assert counts() == {"idle": 0, "used": 0}
-        with storage.begin():
+        with occupied(storage):
             assert counts() == {"idle": 0, "used": 1}
-            with storage.begin():
+            with occupied(storage):
                 assert counts() == {"idle": 0, "used": 2}
             assert counts() == {"idle": 1, "used": 1}
         assert counts() == {"idle": 2, "used": 0}
@@ -49,7 +49,7 @@ def test_pending_requests_metric_counts_threads_waiting_for_connection(
         return int(recorder.by(f"{POOL}pending_requests")[()])
 
     with opened(mesh_storage_url, recorder.telemetry(), pool_size=1) as storage, ThreadPoolExecutor(2) as threads:
-        with storage.begin():
+        with occupied(storage):
             assert pending() == 0
             waiting = [threads.submit(use, storage) for _ in range(2)]
             assert eventually(lambda: pending() == 2)
@@ -61,10 +61,10 @@ def test_pending_requests_metric_counts_threads_waiting_for_connection(
 def test_timeouts_metric_counts_both_pool_and_unit_of_work_timeouts(mesh_storage_url: str, recorder: Recorder) -> None:
     with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage:
         assert recorder.by(f"{POOL}timeouts") == {}
-        with storage.begin():
+        with occupied(storage):
             for timeout, error in ((None, UnavailableError), (0.01, StorageTimeoutError)):
-                with pytest.raises(error), storage.begin(timeout=timeout):
-                    pass
+                with pytest.raises(error), storage.begin(timeout=timeout) as uow:
+                    uow.state.count()
         assert recorder.by(f"{POOL}timeouts") == {(): 2}
         assert recorder.by(f"{POOL}wait_time") == {(): 1}  # Only successful waits are recorded.
 
@@ -76,7 +76,7 @@ def test_pool_metrics_record_connection_create_wait_and_use_times(mesh_storage_u
         return {name: (point.count, point.sum) for name, (point,) in points.items()}
 
     def hold(storage: MeshStorage) -> None:
-        with storage.begin():
+        with occupied(storage):
             held.set()
             time.sleep(0.3)
 

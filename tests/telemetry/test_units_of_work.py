@@ -15,7 +15,7 @@ from sqlalchemy import select
 
 from mesh_storage import MeshStorage, Node, Telemetry, UnavailableError
 from mesh_storage.sync.postgres.connection import ServerConnection
-from tests.support.helpers import opened
+from tests.support.helpers import occupied, opened
 from tests.telemetry.recorder import Recorder
 
 DURATION = "mesh_storage.unit_of_work.duration"
@@ -85,9 +85,9 @@ def test_unit_of_work_telemetry_records_commit_rollback_or_unknown_outcome(
 
 
 def test_pool_timeout_is_recorded_as_rolled_back_unit_of_work(mesh_storage_url: str, recorder: Recorder) -> None:
-    with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage, storage.begin():
-        with pytest.raises(UnavailableError), storage.begin():
-            pass
+    with opened(mesh_storage_url, recorder.telemetry(), pool_size=1, pool_timeout=0.05) as storage, occupied(storage):
+        with pytest.raises(UnavailableError), storage.begin() as uow:
+            uow.state.count()
         assert outcomes(recorder) == {("rolled_back", "UnavailableError"): 1}
         (span,) = recorder.spans("unit_of_work")
         assert trace.get_current_span() is not span

@@ -10,7 +10,7 @@ import pytest
 from mesh_storage import Message
 from tests.docs.conftest import ROOT
 from tests.support import batches
-from tests.support.helpers import listening, logged
+from tests.support.helpers import listening, logged, occupied
 from tests.tenants.conftest import Invoice, acting_as, set_local
 
 always_batched = batches.always_batched
@@ -51,7 +51,7 @@ def test_reason_is_logged_once_and_batching_resumes_without_the_listener(open_st
 def test_queued_calls_notice_a_new_listener(open_storage, tenant_url):
     with open_storage(tenant_url, pool_size=1) as storage, ExitStack() as stack:
         calls = [acting_as(tenant)(partial(storage.repository(Invoice).find, 1)) for tenant in ("red", "blue")]
-        with storage.begin():
+        with occupied(storage):
             red, blue = stack.enter_context(batches.started(storage, calls))
             stack.enter_context(listening("begin", set_local))
         assert (red.result().tenant, blue.result()) == ("red", None)

@@ -28,7 +28,7 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage.postgres.transaction.options import Isolation
-from tests.support.helpers import opened, put, stored
+from tests.support.helpers import occupied, opened, put, stored
 from tests.support.repository_calls import Work
 from tests.support.roles import Service
 
@@ -208,8 +208,8 @@ def test_open_unit_of_work_cannot_be_entered_again(mesh_storage_url: str) -> Non
             with scope as two:
                 two.state.put("b", b"")
         assert storage.health().pool_in_use == 0
-        with storage.begin(), storage.begin(), pytest.raises(UnavailableError), scope:
-            pass
+        with occupied(storage), occupied(storage), pytest.raises(UnavailableError), scope as uow:
+            uow.state.count()
         with scope as again:  # The context manager can be reused after it has exited.
             again.state.put("c", b"")
         assert stored(storage) == ["c"]
@@ -288,8 +288,8 @@ def test_savepoint_does_not_create_orm_session(storage: MeshStorage) -> None:
 
 
 def test_exiting_closed_unit_of_work_again_does_not_affect_later_transaction(storage: MeshStorage) -> None:
-    with (earlier := storage.unit_of_work()):
-        pass
+    with (earlier := storage.unit_of_work()) as uow:
+        uow.state.count()
     with storage.begin() as uow:
         uow.state.put("k", b"v")
         earlier.__exit__(None, None, None)

@@ -25,7 +25,7 @@ from mesh_storage import (
 )
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
-from tests.support.helpers import Raw, Undo, put, refused, stored, undone
+from tests.support.helpers import Raw, Undo, occupied, put, refused, stored, undone
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -172,12 +172,12 @@ def test_timeout_option_works_with_empty_or_already_committed_transaction(storag
 
 def test_exhausted_pool_raises_unavailable_error_and_recovers(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=2, pool_timeout=0.1) as storage:
-        with storage.begin() as one, storage.begin() as two:
-            with pytest.raises(UnavailableError, match="pool_size") as error, storage.begin():
-                pass
+        with occupied(storage) as one, occupied(storage) as two:
+            with pytest.raises(UnavailableError, match="pool_size") as error, storage.begin() as uow:
+                uow.state.count()
             assert error.value.retryable
-            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05):
-                pass
+            with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.05) as uow:
+                uow.state.count()
             health = storage.health()
             # The health check uses a separate connection.
             assert (health.ok, health.pool_in_use, health.pool_size) == (True, 2, 2)
