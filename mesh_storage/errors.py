@@ -318,6 +318,8 @@ def translate(error: Exception) -> MeshStorageError:
         return _translate_psycopg(error)
     if isinstance(error, sqlalchemy.exc.StatementError) and isinstance(error.orig, (TypeError, ValueError)):
         return InvalidInputError("a parameter of the statement has the wrong type or value")
+    if isinstance(error, sqlalchemy.exc.StatementError) and isinstance(error.orig, sqlalchemy.exc.InvalidRequestError):
+        return InvalidInputError("a parameter of the statement has no value; see the cause")
     if isinstance(error, sqlalchemy.orm.exc.StaleDataError):
         return ConflictError(
             "a row that the session changed or deleted now has another version or no longer exists",

@@ -190,6 +190,36 @@ def _workload(work: Callable[[Side], Awaitable[object]], target: Target, *, read
     return benchmark
 
 
+@contextmanager
+def _tracked(database: Database) -> Generator[Benchmark]:
+    """Compare a change of a node in a unit of work that tracks changes with the same change in a plain session."""
+    node = database.storage.nodes.add_many([_new(Node) for _ in range(ROWS)])[0]
+    with Arena(database) as arena:
+
+        async def by_tracking(calls: int) -> None:
+            for _ in range(calls):
+                async with arena.storage.begin(track_changes=True) as uow:
+                    (await uow.nodes.get(node.id)).port = 1 + next(new_number) % 60_000
+
+        async def by_session(calls: int) -> None:
+            for _ in range(calls):
+                async with arena.sessions.begin() as session:
+                    (await session.get_one(Node, node.id)).port = 1 + next(new_number) % 60_000
+
+        async def by_update(calls: int) -> None:
+            for _ in range(calls):
+                async with arena.storage.begin() as uow:
+                    await _update(Side(uow.nodes, Node, node.id))
+
+        baselines = [
+            Baseline("SQLAlchemy AsyncSession", arena.round(by_session), Target(cpu=1.25)),
+            Baseline("uow.nodes", arena.round(by_update)),
+        ]
+        yield Benchmark(arena.round(by_tracking), baselines)
+    with database.connection(autocommit=True) as connection:
+        connection.execute("TRUNCATE nodes CASCADE")
+
+
 _LIKE_LIBRARY_MODEL = Target(cpu=1.2)
 _FALLBACK = Target(cpu=1.4)
 WORKLOADS = [
@@ -217,6 +247,7 @@ WORKLOADS = [
         turns=3,
         items=MANY,
     ),
+    Workload("tracking: get, change and commit", _tracked, 200, 5),
     Workload("fallback: get", _workload(lambda side: side.repository.get(side.key), _FALLBACK, reads=True), 200, 5),
     Workload("fallback: add", _workload(lambda side: side.repository.add(_new(side.model)), _FALLBACK), 200, 5),
     Workload("fallback: get and update", _workload(_update, _FALLBACK), 200, 5),

@@ -438,4 +438,5 @@ class AsyncConsumer:
     ) -> AsyncUnitOfWorkContext:
         context = kind(self._storage, self._pool, options)
         context.handler = self._handle
+        context.track_changes = self._pool.sessions.track_changes
         return context

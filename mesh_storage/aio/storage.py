@@ -103,6 +103,7 @@ class AsyncMeshStorage(AsyncStorageView):
         settings: Settings | None = None,
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
+        track_changes: bool = False,
         lazy: Literal[True],
     ) -> Self: ...
     @overload
@@ -114,6 +115,7 @@ class AsyncMeshStorage(AsyncStorageView):
         settings: Settings | None = None,
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
+        track_changes: bool = False,
         lazy: Literal[False] = False,
     ) -> AsyncOpening: ...
     @overload
@@ -125,6 +127,7 @@ class AsyncMeshStorage(AsyncStorageView):
         settings: Settings | None = None,
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
+        track_changes: bool = False,
         lazy: bool,
     ) -> AsyncOpening | Self: ...
     @classmethod
@@ -135,6 +138,7 @@ class AsyncMeshStorage(AsyncStorageView):
         settings: Settings | None = None,
         telemetry: Telemetry | None = None,
         session_class: SessionClass | None = None,
+        track_changes: bool = False,
         lazy: bool = False,
     ) -> AsyncOpening | Self:
         """Open a storage from a URL, from `settings`, or from the environment and `.env`.
@@ -146,6 +150,9 @@ class AsyncMeshStorage(AsyncStorageView):
 
         `session_class` is the application's Session subclass or session maker. Its listeners and filters apply to
         `uow.session` and to the model repositories. Its engine and transaction options are ignored.
+
+        `track_changes` is the default for all units of work of the storage, including those of consumers and periodic
+        tasks. Direct calls always return detached objects.
 
         With `lazy=True`, the storage connects and checks the schema on first use, so you can create it at module level
         like an engine. Under asyncio, the result is then usable without `await`. The first use raises the errors of
@@ -162,7 +169,9 @@ class AsyncMeshStorage(AsyncStorageView):
             raise InvalidInputError(f"telemetry must be Telemetry, not {type(telemetry).__name__}", field="telemetry")
         if not isinstance(lazy, bool):
             raise flag_error("lazy", lazy)
-        sessions = SessionFactory(session_class)
+        if not isinstance(track_changes, bool):
+            raise flag_error("track_changes", track_changes)
+        sessions = SessionFactory(session_class, track_changes=track_changes)
         if lazy:
             return lazy_class(cls)(settings, LazyServer(settings), telemetry, sessions)
         return open_storage(settings, partial(cls, settings, telemetry=telemetry, sessions=sessions))
@@ -199,12 +208,15 @@ class AsyncMeshStorage(AsyncStorageView):
         max_lag: Duration | None = None,
         position: bool = False,
         lease: AsyncLease | None = None,
+        track_changes: bool | None = None,
     ) -> AbstractAsyncContextManager[AsyncUnitOfWork]:
         """Open a unit of work, which is rolled back at the end of the block unless `commit()` was called.
 
         The parameters and errors are the same as for `begin`.
         """
-        return self._context(False, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
+        return self._context(
+            False, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease, track_changes
+        )
 
     def begin(
         self,
@@ -218,8 +230,11 @@ class AsyncMeshStorage(AsyncStorageView):
         max_lag: Duration | None = None,
         position: bool = False,
         lease: AsyncLease | None = None,
+        track_changes: bool | None = None,
     ) -> AbstractAsyncContextManager[AsyncUnitOfWork]:
         """Open a unit of work that is committed at the end of the block, or rolled back if the block raises.
+
+        Its first statement acquires a connection, and raises the errors that concern the connection or the replica.
 
         Args:
             read_only: Reject writes with `InvalidInputError`. This is faster, because READ COMMITTED reads need no
@@ -239,6 +254,8 @@ class AsyncMeshStorage(AsyncStorageView):
             lease: Commit only if this lease is still held. Otherwise `commit()` stores nothing and raises
                 `ConflictError` with the current `holder`. The lease keeps being renewed for as long as the unit of work
                 runs.
+            track_changes: Make the model repositories return the objects of `uow.session`, whose changes a commit
+                writes. None selects the default that was passed to `open`. See docs/change-tracking.md.
 
         Raises:
             ConflictError: The commit at the position `after` has been lost.
@@ -247,7 +264,9 @@ class AsyncMeshStorage(AsyncStorageView):
             StorageTimeoutError: The timeout expired.
             ClosedError: The storage was closed.
         """
-        return self._context(True, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease)
+        return self._context(
+            True, read_only, isolation, durability, timeout, replica, after, max_lag, position, lease, track_changes
+        )
 
     async def run(
         self,
@@ -263,6 +282,7 @@ class AsyncMeshStorage(AsyncStorageView):
         after: str | None = None,
         max_lag: Duration | None = None,
         lease: AsyncLease | None = None,
+        track_changes: bool | None = None,
     ) -> T:
         """Call `work` in a unit of work, commit, and return its result. Retryable errors are retried.
 
@@ -288,6 +308,7 @@ class AsyncMeshStorage(AsyncStorageView):
             after: A WAL position that the replica must have replayed.
             max_lag: The maximum replication lag allowed.
             lease: Commit only if this lease is still held.
+            track_changes: Write the changes of the objects that `work` reads, without a call of `update`.
 
         Raises:
             InvalidInputError: An argument is invalid, or `work` returned an unevaluated result such as a generator.
@@ -298,7 +319,17 @@ class AsyncMeshStorage(AsyncStorageView):
         retry = Retry(work, attempts, within, timeout)
         while True:
             context = self._context(
-                True, read_only, isolation, durability, retry.timeout(), replica, after, max_lag, False, lease
+                True,
+                read_only,
+                isolation,
+                durability,
+                retry.timeout(),
+                replica,
+                after,
+                max_lag,
+                False,
+                lease,
+                track_changes,
             )
             context.retry = retry
             if context.reader is not None:
@@ -712,6 +743,7 @@ class AsyncMeshStorage(AsyncStorageView):
         max_lag: Duration | None,
         position: bool,  # noqa: FBT001
         lease: AsyncLease | None,
+        track_changes: bool | None,  # noqa: FBT001
     ) -> AsyncUnitOfWorkContext:
         """Return the context manager for a unit of work. Default options skip validation."""
         is_usual = isolation is None and timeout is None and lease is None and position is False
@@ -726,6 +758,9 @@ class AsyncMeshStorage(AsyncStorageView):
             options.check()
         context = AsyncUnitOfWorkContext(self, self._pool, options, commits)
         context.is_callers = not read_only
+        if track_changes is not None and not isinstance(track_changes, bool):
+            raise flag_error("track_changes", track_changes)
+        context.track_changes = self._pool.sessions.track_changes if track_changes is None else track_changes
         # A listener that selects a tenant at checkout must see the context in which the block is opened.
         context.is_lazy = not self._pool.listeners.current().sets_state_at_checkout
         if replica is not False or after is not None or max_lag is not None:

@@ -22,6 +22,7 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
+from mesh_storage.aio.unsaved_changes import report_unsaved_changes
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
@@ -65,8 +66,9 @@ class AsyncUnitOfWork:
     """Access to all repositories within one transaction, which is rolled back unless `commit()` is called.
 
     A unit of work is not safe for concurrent use and belongs to one thread or task. After `commit()` or `rollback()`, a
-    new transaction begins. Loaded objects stay readable after the unit of work ends. To change a mesh, node or route,
-    modify the object and pass it to its repository's `update()`.
+    new transaction begins. Loaded objects stay readable after the unit of work ends. To change a mesh, node, route or
+    application model, modify the object and pass it to its repository's `update()`. With `track_changes=True`,
+    `commit()` writes all changes without that call.
     """
 
     meshes: _OnFirstUse[AsyncMeshRepository[Mesh]] = _OnFirstUse(AsyncMeshRepository)
@@ -172,6 +174,8 @@ class AsyncUnitOfWork:
             transaction = self._transaction
             if transaction.warn_at_commit is not None:
                 transaction.warn_at_commit()
+            if transaction.watcher is not None and transaction.watcher.has_changes():
+                await report_unsaved_changes(transaction, transaction.watcher)
             await (transaction.commit() if transaction.checkout.options.fence is None else self._commit_fenced())
         except BaseException as error:
             if self._telemetry is not None:

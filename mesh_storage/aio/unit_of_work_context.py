@@ -43,6 +43,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     owner: object = None
     """The task or thread that made this the value of `CALLERS_UNIT`, until the block ends."""
     _outer: AsyncUnitOfWorkContext | None = None
+    track_changes = False
     is_lazy = False
     """Whether the first statement acquires the connection, as in a Session. Otherwise, entering the block does."""
     transaction_class = AsyncTransaction
@@ -71,7 +72,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         )
         try:
             if self.is_lazy:
-                if not self._pool.is_ready:
+                if not self._pool.is_ready():
                     await self._pool.make_ready(self._options.timeout)
                 transaction = self.transaction_class(self._pool, NO_CONNECTION, self._options)
                 transaction.is_waiting = True
@@ -87,7 +88,11 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise
         self.transaction = transaction
         self._uow = AsyncUnitOfWork(transaction, telemetry)
+        if self.track_changes:
+            transaction.tracks_changes = True
         if self.is_callers or self.handler is not None:
+            transaction.reports_changes = not self.track_changes
+            transaction.handler = self.handler
             outer = CALLERS_UNIT.get()
             self.owner = current_owner()
             self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
@@ -105,11 +110,14 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         try:
             try:
                 if error is None and self._commits:
+                    transaction.is_ending = True
                     await self._uow.commit()
                 elif error is not None or transaction.session is not None or transaction.connection.has_written:
                     await self._leave_uncommitted(error)
             finally:
                 self._is_open = False
+                if transaction.watcher is not None:
+                    transaction.watcher.close()
                 await transaction.checkout.pool.release(transaction)
                 seconds = now() - self._started_at
                 if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
@@ -165,11 +173,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     async def _leave_uncommitted(self, error: BaseException | None) -> None:
         transaction = self.transaction
         if error is None and transaction.session is not None and transaction.session.awaits_commit:
-            logger.warning(
-                "the unit of work was rolled back because only session.commit() was called: call uow.commit(), or "
-                "use begin()",
-                extra={"event": "rollback"},
-            )
+            transaction.session.warn_of_missing_commit()
         elif error is None and self._has_changes() and transaction.checkout.failure is None:
             if is_first_report("uncommitted", site := find_call_site()):
                 logger.warning(

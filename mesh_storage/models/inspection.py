@@ -76,6 +76,12 @@ def deferred_names(model: type[Base]) -> frozenset[str]:
     )
 
 
+def forget_mappings() -> None:
+    """Clear the caches of this module, because a class has been mapped again."""
+    for function in (columns_of, attribute_names, key_names, version_name, renewed_names, deferred_names):
+        function.cache_clear()
+
+
 def is_labels(column: Any) -> bool:
     """Return whether a column is the one that stores node labels."""
     return column in LIBRARY_OBJECTS and column.name == LABELS

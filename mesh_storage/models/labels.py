@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from functools import cache
 from inspect import getattr_static
 from typing import Any, cast
 
 from sqlalchemy import event
+from sqlalchemy.orm import InstrumentedAttribute
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage.adapters.sqlalchemy import STATE, get_annotations
+from mesh_storage.adapters.sqlalchemy.renamed_attribute import RenamedAttribute
 from mesh_storage.models.inspection import LABELS
 
 MAX_LABELS = 64
@@ -66,6 +69,15 @@ class TrackedLabels(dict[str, str]):
         return dict, (dict(self),)
 
 
+class _LabelsExpression(RenamedAttribute):
+    __slots__ = ()
+    inherit_cache = True
+    result_name = "labels"
+
+
+_rename = cache(_LabelsExpression.of)
+
+
 class LabelsAttribute:
     """The descriptor behind `Node.labels`."""
 
@@ -84,7 +96,8 @@ class LabelsAttribute:
             # SQLAlchemy would not map a mixin's column or a bare annotation if this descriptor appeared to override it.
             if any(_declares_labels(base) for base in owner.__mro__ if base not in self._model.__mro__):
                 return cast("Any", super(self._model, owner)).labels
-            return getattr(owner, LABELS)
+            mapped = getattr(owner, LABELS)
+            return _rename(cast("Any", mapped)) if isinstance(mapped, InstrumentedAttribute) else mapped
         attributes = vars(node)
         value: Any = getattr(node, LABELS) if STATE in attributes else attributes.get(LABELS)
         if value is not None and (getattr(value, "node", None) is node or not issubclass(value.__class__, dict)):
@@ -106,6 +119,8 @@ def keeping_stored_labels(nodes: Iterable[object]) -> Generator[None]:
     unlabeled: list[object] = []
     for node in nodes:
         attributes = getattr(node, "__dict__", {})
+        if STATE in attributes and attributes[STATE].persistent:  # Its session knows whether the labels have changed.
+            continue
         if getattr(attributes.get(LABELS), "copied_to", None) == id(node):
             attributes[LABELS] = None
         if attributes.get(LABELS) is None:

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import filterfalse
 from typing import Any
 from weakref import ref
 
 from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, make_transient, make_transient_to_detached
-from sqlalchemy.orm.attributes import flag_modified, set_committed_value
+from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
 from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.base import UNDONE, WRITTEN, Base, Versioned, is_new
-from mesh_storage.models.inspection import renewed_names, version_name
+from mesh_storage.models.inspection import LABELS, renewed_names, version_name
+from mesh_storage.models.labels import TrackedLabels
 
 
 class UndoLog:
     """Records the previous state of the objects that a transaction or savepoint has written."""
+
+    _prune_at = 1000
 
     def __init__(self, outer: UndoLog | None = None) -> None:
         self.in_effect = True
@@ -52,9 +56,27 @@ class UndoLog:
 
     def note_change(self, entity: Any) -> None:
         """Record an object's current values and pending changes, before the changes are written."""
-        state = inspect(entity)
-        values = {name: state.dict[name] for name in state.mapper.column_attrs.keys() & state.dict.keys()}
-        self.before.append(partial(_restore, ref(entity), values, dict(originals_of(state))))
+        state = instance_state(entity)
+        attributes = state.dict
+        values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
+        if isinstance(values.get(LABELS), TrackedLabels):  # They refer to their node, and would keep it alive.
+            values[LABELS] = dict(values[LABELS])
+        originals = dict(originals_of(state))
+        if state.session is not None:  # A rollback expires the relationships, whose objects may refer to this one.
+            originals = {name: original for name, original in originals.items() if name in state.mapper.columns}
+        if len(self.before) > self._prune_at:  # A stream may change more objects than fit in memory.
+            self.before[:] = filterfalse(_is_obsolete, self.before)
+            self._prune_at = max(self._prune_at, 2 * len(self.before))
+        self.before.append(partial(_restore, ref(entity), values, originals))
+
+    def note_new(self, entity: Any) -> None:
+        """Record an object that a session inserts, so that adding it again after a rollback also inserts its links."""
+        state = instance_state(entity)
+        relationships = state.mapper.relationships
+        if names := [one.key for one in relationships if one.secondary is not None and one.key in originals_of(state)]:
+            self.before.append(
+                partial(_restore_links, ref(entity), {name: originals_of(state)[name] for name in names})
+            )
 
     def undo(self) -> None:
         """Restore the objects: discard database-generated values, and make newly inserted objects transient again."""
@@ -91,7 +113,7 @@ def mark_written(
         if is_new(entity):
             setattr(entity, WRITTEN, undo_log)
         return
-    state = inspect(entity)
+    state = instance_state(entity)
     if state.key is None:
         undo_log.states.append(ref(state))
         session = state.session
@@ -100,6 +122,15 @@ def mark_written(
         make_transient_to_detached(entity)
         if session is not None:
             session.add(entity)
+
+
+def _is_obsolete(step: Any) -> bool:
+    return getattr(step, "func", None) is _restore and step.args[0]() is None
+
+
+def _restore_links(reference: ref[Any], originals: dict[str, Any]) -> None:
+    if (entity := reference()) is not None:
+        originals_of(instance_state(entity)).update(originals)
 
 
 def _forget(reference: ref[Base], names: Iterable[str], before: Mapping[str, Any]) -> None:

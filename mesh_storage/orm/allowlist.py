@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Any, cast
 
 import sqlalchemy as sa
@@ -25,7 +25,8 @@ from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import takes_context
 from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES, FallbackReasons
 from mesh_storage.orm.model_info import ModelInfo, model_of
-from mesh_storage.orm.write_values import changed_relationships, preparer_of
+from mesh_storage.orm.related_objects import changed_relationships, find_nested_changes
+from mesh_storage.orm.write_values import preparer_of
 
 _MAPPER_EVENTS = {
     **dict.fromkeys(("before_insert", "after_insert", "before_update", "after_update"), (WRITES,)),
@@ -69,7 +70,7 @@ class Allowlist(FallbackReasons):
 
     def __init__(self, model: ModelInfo[Any]) -> None:
         super().__init__()
-        self._mapper = model.mapper
+        self._has_only_columns = model.has_only_columns
         self._columns = model.columns.keys()
         for feature, calls in _model_features(model):
             self.add(feature, calls)
@@ -80,13 +81,8 @@ class Allowlist(FallbackReasons):
         """Return whether the objects' `__dict__`s are free of SQL expressions and modified relationships."""
         if any(map(is_sql, set(map(type, chain.from_iterable(map(dict[str, Any].values, attribute_dicts)))))):
             return False
-        # The relationship names are not cached, because a model that is defined later may add a backref.
-        relationships = {*self._mapper.relationships.keys()}
-        return not relationships or not any(
-            changed_relationships(attributes)
-            for attributes in attribute_dicts
-            if not relationships.isdisjoint(attributes)
-        )
+        related = [*filterfalse(self._has_only_columns, attribute_dicts)]
+        return not related or not (any(map(changed_relationships, related)) or find_nested_changes(related))
 
     def allows_update(self, attributes: dict[str, Any]) -> bool:
         """Return whether the fast path can update an object.

@@ -11,6 +11,7 @@ from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage.adapters.sqlalchemy import events_of
+from mesh_storage.orm.allowlist_extensions import ignores_model
 
 _BATCH_SIZE = 2000
 """Maximum number of objects to reload with one statement.
@@ -42,7 +43,8 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     by_identity = {inspect(entity).identity: entity for entity in entities}
     # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
     # ORM query, so objects with such listeners are reloaded through the session.
-    has_listeners = bool(events_of(mapper.class_manager).refresh) and bool(names)
+    listeners = events_of(mapper.class_manager).refresh
+    has_listeners = bool(names) and not all(ignores_model(listener, mapper) for listener in listeners)
     columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
     compared = key[0] if len(key) == 1 else tuple_(*key)
     wanted = [identity[0] if len(key) == 1 else identity for identity in by_identity]

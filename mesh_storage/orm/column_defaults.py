@@ -106,6 +106,13 @@ class Columns:
 
         A multi-row INSERT must supply such an attribute either for all rows or for no rows.
         """
+        self.filled_in = (columns.keys() - {*model.keys}) & named(
+            lambda column: any(
+                source is not None
+                for source in (column.default, column.server_default, column.onupdate, column.server_onupdate)
+            )
+        )
+        """The attributes that get a value from SQLAlchemy or from the database."""
         self.null_if_missing = (self.writable - self.ours - self.json_nulls - {*model.keys}) & named(
             lambda column: column.default is None and column.server_default is None
         )
@@ -143,9 +150,11 @@ class Columns:
 
     def names_of(self, attributes: Iterable[Any]) -> list[str]:
         """Return the attribute names, with an empty string for each item that is not an attribute of the model."""
+        model = self._model.model
+        mapped = self._model.mapper.attrs
+        named = (getattr(model, item) if isinstance(item, str) and item in mapped else item for item in attributes)
         return [
-            attribute.key if issubclass(self._model.model, getattr(attribute, "class_", type)) else ""
-            for attribute in attributes
+            str(getattr(item, "key", "")) if issubclass(model, getattr(item, "class_", type)) else "" for item in named
         ]
 
     def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
@@ -174,8 +183,8 @@ class Columns:
 
 
 def attribute_list(by: Any) -> list[Any]:
-    """Return the `by` argument of `put` as a list. A single attribute is accepted too."""
-    return validation.many("by", [by] if hasattr(by, "__clause_element__") else by)
+    """Return the `by` argument of `put` as a list. A single attribute or name is accepted too."""
+    return validation.many("by", [by] if isinstance(by, str) or hasattr(by, "__clause_element__") else by)
 
 
 def _as_sql(default: Any) -> Any:

@@ -15,6 +15,7 @@ from types import NoneType
 from typing import Any, TypeAlias, TypeVar
 
 import sqlalchemy as sa
+from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
 from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import Grouping
 
@@ -33,6 +34,7 @@ Rows: TypeAlias = sa.Select[*tuple[Any, ...]]
 """A SELECT statement with arbitrary columns."""
 Bound: TypeAlias = tuple[Statement, Parameters]
 
+SORT_MODIFIERS = (operators.asc_op, operators.desc_op, operators.nulls_first_op, operators.nulls_last_op)
 _EXACT = (sa.String, sa.Integer, sa.Uuid, sa.Date, sa.LargeBinary)
 _MAX_CACHED = 1000
 """Maximum number of cached statements per process."""
@@ -165,6 +167,13 @@ class Expressions:
         self.order = [_element(order_field, term, "Node.name.desc()") for term in order]
         self.criteria = [_element("criteria", criterion, "Node.port == 8443") for criterion in criteria]
         self.form = cache_key([*self.order, *self.criteria])
+        for parameter in self._find_parameters() if self.form is None else self.form.bindparams:
+            if parameter.required or parameter.callable:
+                _check_bound(parameter)
+
+    def _find_parameters(self) -> list[Any]:
+        parts = (part for element in (*self.order, *self.criteria) for part in visitors.iterate(element))
+        return [part for part in parts if isinstance(part, sa.BindParameter)]
 
     def kept(self, purpose: Hashable, make: Callable[[], T]) -> T:
         """Return the cached result of `make` for expressions with the same cache key.
@@ -184,7 +193,8 @@ class Expressions:
         """
         for criterion in self.criteria:
             is_empty = isinstance(criterion, sa.BooleanClauseList) and not len(criterion)
-            if is_empty or not isinstance(stored_type(criterion.type), (sa.Boolean, sa.types.NullType)):
+            is_sort_term = getattr(criterion, "modifier", None) in SORT_MODIFIERS
+            if is_empty or is_sort_term or not isinstance(stored_type(criterion.type), (sa.Boolean, sa.types.NullType)):
                 raise InvalidInputError(
                     "criteria must be conditions such as Node.port == 8443, but one of them is empty or not boolean",
                     field="criteria",
@@ -218,6 +228,22 @@ class Expressions:
         return list(map(Grouping, criteria))
 
 
+def _check_bound(parameter: sa.BindParameter[Any]) -> None:
+    """Reject a parameter without a value. A comparison with an object takes its value from that object's key."""
+    if parameter.required:
+        raise InvalidInputError(
+            f"the parameter {parameter.key!r} of an expression has no value; give it one with bindparams() or params()",
+            field="criteria",
+        )
+    try:
+        _ = parameter.effective_value
+    except InvalidRequestError as error:
+        raise InvalidInputError(
+            "criteria refer to an object whose key is unknown; store the object first, or compare the foreign key",
+            field="criteria",
+        ) from error
+
+
 def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
     value = parameter.effective_value
     kind = parameter.type
@@ -249,7 +275,10 @@ def with_arrays(expression: Any) -> Any:
 
 
 def _element(field: str, argument: Any, example: str) -> Any:
-    element = argument.__clause_element__() if hasattr(argument, "__clause_element__") else argument
+    try:
+        element = argument.__clause_element__() if hasattr(argument, "__clause_element__") else argument
+    except (SQLAlchemyError, NotImplementedError):  # It is an association proxy, or a hybrid without SQL.
+        element = None
     if not isinstance(element, (sa.ColumnElement, sa.TextClause)):
         hint = (
             "; compare an attribute of the model class, and use is_(None) to test for None"

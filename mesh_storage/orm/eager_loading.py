@@ -8,10 +8,10 @@ from operator import attrgetter
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import RelationshipProperty, aliased
+from sqlalchemy.orm import QueryableAttribute, RelationshipProperty, aliased
 from sqlalchemy.orm.attributes import set_committed_value
 
-from mesh_storage.adapters.sqlalchemy import ExecutableOption
+from mesh_storage.adapters.sqlalchemy import ExecutableOption, expects_join
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
@@ -25,27 +25,46 @@ from mesh_storage.tables.index_access import look_up, seek_expression
 
 
 def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:
-    """Validate the `load` argument, and return its items as `RelationshipProperty` objects and loader options.
+    """Validate the `load` argument, and return its items.
+
+    An item is a `RelationshipProperty`, a loader option, or an attribute that `and_` or `of_type` has narrowed.
 
     Raises:
         InvalidInputError: An item is neither a loader option nor a loadable relationship of the model.
     """
-    given = validation.many("load", [load] if hasattr(load, "property") or isinstance(load, ExecutableOption) else load)
-    items: list[Any] = [
-        item if isinstance(item, ExecutableOption) else getattr(item, "property", item) for item in given
-    ]
+    is_single = hasattr(load, "property") or issubclass(load.__class__, ExecutableOption)
+    given = validation.many("load", [load] if is_single else load)
     loadable = [
         relationship
         for relationship in model.mapper.relationships
         if relationship.lazy not in ("dynamic", "write_only")
     ]
-    if any(not isinstance(item, ExecutableOption) and item not in loadable for item in items):
-        choice = ", ".join(f"{model.name}.{relationship.key}" for relationship in loadable) or "it has none"
-        raise InvalidInputError(
-            f"load must be loader options, or loadable relationships of {model.name}: {choice}",
-            field="load",
-        )
+    items: list[Any] = []
+    for item in given:
+        relationship = find_relationship(item)
+        if relationship in loadable:
+            is_narrowed = item is not relationship and item is not getattr(item.class_, item.key, None)
+            items.append(item if is_narrowed else relationship)
+        elif not isinstance(item, ExecutableOption):
+            choice = ", ".join(f"{model.name}.{relationship.key}" for relationship in loadable) or "it has none"
+            raise InvalidInputError(
+                f"load must be loader options, or loadable relationships of {model.name}: {choice}", field="load"
+            )
+        elif expects_join(item):
+            raise InvalidInputError(
+                "load cannot use contains_eager, because a repository's query has no join; use joinedload, or write "
+                "the query with uow.session",
+                field="load",
+            )
+        else:
+            items.append(item)
     return items
+
+
+def find_relationship(item: Any) -> RelationshipProperty[Any] | None:
+    """Return the relationship that an item of `load` names, or None if it is something else."""
+    named: Any = getattr(item, "property", None) if issubclass(item.__class__, QueryableAttribute) else item
+    return named if isinstance(named, RelationshipProperty) else None  # pyright: ignore[reportUnknownVariableType]
 
 
 class Related:
@@ -66,8 +85,8 @@ class Related:
         query = cached((model, self._relationship, is_distributed), lambda: self._query(is_distributed=is_distributed))
         return query.bound({NUMBER: list(range(len(entities))), **keys})
 
-    def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> None:
-        """Set the relationship on each parent. Parents that refer to the same row share one related object."""
+    def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> list[Any]:
+        """Set the relationship on each parent, and return the related objects, of which there is one for each row."""
         relationship = self._relationship
         key = attrgetter(*self._target.keys)
         known: dict[Any, Any] = {}
@@ -79,6 +98,7 @@ class Related:
             set_committed_value(
                 entity, relationship.key, children if relationship.uselist else next(iter(children), None)
             )
+        return [*known.values()]
 
     def _query(self, *, is_distributed: bool) -> Query:
         model = self._model

@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import HSTORE, JSONB
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.sql import operators, visitors
 from sqlalchemy.sql.expression import Grouping
@@ -22,7 +23,7 @@ from mesh_storage.adapters.sqlalchemy import cache_key
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 from mesh_storage.orm.column_codecs import stored_type
-from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, with_arrays
+from mesh_storage.orm.criteria_cache import SORT_MODIFIERS, Bound, Expressions, Query, Rows, with_arrays
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Row
@@ -40,7 +41,6 @@ _VOLATILE_FUNCTIONS = re.compile(
     r"|timeofday|current_(date|time)|localtime|nextval"
 )
 """Matches SQL functions whose results vary between statements, which makes them unusable as sort keys."""
-_MODIFIERS = (operators.asc_op, operators.desc_op, operators.nulls_first_op, operators.nulls_last_op)
 
 
 class _Key(NamedTuple):
@@ -59,7 +59,7 @@ class _Key(NamedTuple):
 
         NULLS FIRST or NULLS LAST is omitted where possible, so that the server can use an ordinary index.
         """
-        ordered = self.element.desc() if self.descending else self.element
+        ordered = sa.desc(self.element) if self.descending else self.element
         if not has_nulls or not self.nullable or self.nulls_first == self.descending:
             return ordered
         return ordered.nulls_first() if self.nulls_first else ordered.nulls_last()
@@ -88,7 +88,7 @@ class _Key(NamedTuple):
 
 def _key(element: Any) -> _Key:
     modifiers: list[Any] = []
-    while getattr(element, "modifier", None) in _MODIFIERS or issubclass(element.__class__, sa.Label):
+    while getattr(element, "modifier", None) in SORT_MODIFIERS or issubclass(element.__class__, sa.Label):
         modifiers.append(getattr(element, "modifier", None))
         element = element.element
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
@@ -97,7 +97,24 @@ def _key(element: Any) -> _Key:
 def _resolve_names(model: ModelInfo[Any], order_by: Any) -> list[Any]:
     """Return the terms of a sort order, with attributes in place of their names."""
     terms = order_by if issubclass(order_by.__class__, (tuple, list)) else (order_by,)
-    return [_find_attribute(model, term) if isinstance(term, str) else term for term in terms]
+    return [_resolve_name(model, term) for term in terms]
+
+
+def _resolve_name(model: ModelInfo[Any], term: Any) -> Any:
+    if isinstance(term, str):
+        return _find_attribute(model, term)
+    if not issubclass(term.__class__, sa.UnaryExpression) or term.modifier not in SORT_MODIFIERS:
+        return term
+    inner: Any = term.element
+    name = getattr(inner, "element", None)
+    # In `desc("version")`, SQLAlchemy would take the name for that of a column, which may belong to another attribute.
+    if isinstance(name, str):
+        by_column = {column.name: attribute for attribute, column in model.columns.items()}
+        resolved = _find_attribute(model, name if name in model.mapper.attrs else by_column.get(name, name))
+    else:
+        resolved = _resolve_name(model, inner)
+    modify: Any = term.modifier
+    return term if resolved is inner else modify(resolved)
 
 
 def _find_attribute(model: ModelInfo[Any], name: str) -> Any:
@@ -114,7 +131,15 @@ def _find_attribute(model: ModelInfo[Any], name: str) -> Any:
             f"order_by cannot sort {model.name} by {name[:80]!r}; pass an expression, or one of {choices}",
             field="order_by",
         )
-    return getattr(model.model, name)
+    try:
+        attribute = getattr(model.model, name)
+        attribute.__clause_element__()
+    except (TypeError, ValueError, AttributeError, NotImplementedError, SQLAlchemyError) as error:
+        raise InvalidInputError(
+            f"order_by cannot sort by {model.name}.{name}, because this hybrid has no SQL expression; give it one",
+            field="order_by",
+        ) from error
+    return attribute
 
 
 def _check_continuable(element: Any) -> None:
@@ -209,7 +234,7 @@ class Listing(Generic[M]):
         self.model = model
         self._selected = model.selected if selected is None else selected
         self._is_paged = is_paged
-        if order_by is not None and isinstance(order_by, (str, tuple, list)):
+        if order_by is not None:
             order_by = _resolve_names(model, order_by)
         self._expressions = expressions = Expressions(criteria, order_by)
         self._width, self._order, values, self._pages = expressions.kept(

@@ -13,9 +13,18 @@ from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import operators, visitors
 
-from mesh_storage.adapters.sqlalchemy import events_of
-from mesh_storage.errors import InvalidInputError, NotFoundError
-from mesh_storage.models.inspection import LIBRARY_OBJECTS, REGISTRIES, deferred_names, is_labels, public_name, unlisted
+from mesh_storage.adapters.sqlalchemy import MANAGER, STATE, events_of
+from mesh_storage.errors import ConfigurationError, InvalidInputError, NotFoundError
+from mesh_storage.models.base import Base, Entity
+from mesh_storage.models.inspection import (
+    LIBRARY_OBJECTS,
+    REGISTRIES,
+    deferred_names,
+    forget_mappings,
+    is_labels,
+    public_name,
+    unlisted,
+)
 from mesh_storage.models.name_collisions import check_declared
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm import mutation_tracking
@@ -61,6 +70,10 @@ class ModelInfo(Generic[M]):
         self.computed = {name: column for name, column in mapped.items() if name not in self.columns}
         """The SQL expressions of the model's `column_property` attributes."""
         self._read = self.columns | self.computed
+        self.has_only_columns = frozenset((*self._read, STATE)).issuperset
+        """Tests whether an object's `__dict__` has nothing but columns, and therefore no loaded relationship."""
+        self.has_eager_state = not issubclass(model, Base)
+        """Whether the fast path gives each object an instance state at once."""
         self.unlisted = deferred_names(cast("Any", model))
         self.keys = tuple(mapper.get_property_by_column(column).key for column in mapper.primary_key)
         self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
@@ -94,6 +107,11 @@ class ModelInfo(Generic[M]):
         self.read_footprint = _footprint(tables, writes=False)
         self.write_footprint = _footprint(tables, writes=True)
         """Placeholder statements that describe a read or a write through a Session, and name the tables involved."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the class still has this mapper, which `registry.dispose()` and `clear_mappers()` remove."""
+        return self.mapper.class_manager is self.model.__dict__.get(MANAGER)
 
     @cached_property
     def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
@@ -457,12 +475,21 @@ def model_of(model: type[M]) -> ModelInfo[M]:
 
     Raises:
         InvalidInputError: `model` is not a mapped class.
-        ConfigurationError: The model has its own table with the name of a library table.
+        ConfigurationError: The model has its own table with the name of a library table, or is a library model that
+            has been unmapped.
     """
     anything: Any = model
     known = _MODELS.get(model) if isinstance(anything, type) else None
     if known is not None:
-        return known
+        if known.is_current:
+            return known
+        if issubclass(model, Entity):
+            raise ConfigurationError(
+                f"{known.name} is no longer mapped, because clear_mappers() also unmaps the library's models; call "
+                "dispose() on your own registry instead"
+            )
+        _MODELS.pop(model, None)
+        forget_mappings()
     if not isinstance(anything, type):
         raise InvalidInputError(f"model must be a mapped class, not a {type(anything).__name__}", field="model")
     mapper: Any = sa.inspect(model, raiseerr=False)

@@ -57,13 +57,15 @@ class SessionFactory(FallbackReasons):
     The factory also tracks the customizations of that class that disable the fast path.
     """
 
-    def __init__(self, given: SessionClass | None = None) -> None:
-        """Create a factory from the `session_class` argument of `open`.
+    def __init__(self, given: SessionClass | None = None, *, track_changes: bool = False) -> None:
+        """Create a factory from the arguments `session_class` and `track_changes` of `open`.
 
         Raises:
             InvalidInputError: The argument is neither a session class nor a `sessionmaker`.
         """
         super().__init__()
+        self.track_changes = track_changes
+        """Whether the application's units of work track changes by default."""
         self._class, options = _resolve(Session if given is None else given)
         self._options = {name: value for name, value in options.items() if name not in _SET_BY_UNIT_OF_WORK}
         subclasses = [base for base in self._class.__mro__ if base not in Session.__mro__]

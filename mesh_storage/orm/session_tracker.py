@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import JSON, Column, ColumnClause, TextClause
+from sqlalchemy import JSON, Column, ColumnClause, TextClause, event
 from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import visitors
@@ -15,7 +16,8 @@ from sqlalchemy.sql import visitors
 from mesh_storage.adapters.sqlalchemy import options_of, originals_of, populates_existing
 from mesh_storage.models.inspection import is_labels
 from mesh_storage.orm.bulk_refresh import reload_columns
-from mesh_storage.orm.mutation_tracking import differs, fingerprint, record_fingerprints
+from mesh_storage.orm.column_codecs import stored_type
+from mesh_storage.orm.mutation_tracking import differs, fingerprint, is_mutable_type, record_fingerprints
 from mesh_storage.postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 
 _MIN_SWEEP_THRESHOLD = 1000
@@ -23,19 +25,28 @@ _MIN_SWEEP_THRESHOLD = 1000
 
 The cleanup releases objects that are unchanged and no longer referenced by the application.
 """
+_COLLECTION_THRESHOLD = 10_000
+"""The number of tracked objects from which a cleanup runs the garbage collector.
+
+Objects in a reference cycle, such as a parent and its children, would otherwise look referenced forever.
+"""
 
 
 class SessionTracker:
     """Tracks the persistent objects of one session."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, *, tracks_changes: bool) -> None:
+        """Create a tracker. If the unit of work tracks changes, it also covers arrays and reloaded values."""
         self._session = session
-        self._documents = WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]]()
+        self._list_attributes = _follow_mutable_attributes if tracks_changes else _json_attributes
+        self._documents: WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]] = WeakKeyDictionary()
         """The last stored JSON values of each object.
 
         The dict is keyed by instance state, because a dataclass object may be unhashable.
         """
         self._mappers: set[Mapper[Any]] = set()
+        self.plain_mappers: set[Mapper[Any]] = set()
+        """Those of the mappers whose objects have no values to track."""
         self._kept: list[object] = []
         """Strong references to the tracked objects.
 
@@ -46,26 +57,39 @@ class SessionTracker:
         self._volatile_columns: set[str] = set()
         """The names of the columns that may change when an in-place JSON change is flushed."""
 
-    def note(self, entity: object) -> None:
-        """Record an object's current JSON values, which must match the stored values."""
+    @property
+    def has_documents(self) -> bool:
+        """Whether any object with a value that can be changed in place has been noted."""
+        return bool(self._volatile_columns)
+
+    def note(self, entity: object, reloaded: Collection[str] | None = None) -> None:
+        """Record an object's current JSON values, or only the `reloaded` ones, which must match the stored values."""
         values = vars(entity)
         state = instance_state(entity)
         self._mappers.add(state.mapper)
-        documents = {name: values[name] for name in _json_attributes(state.mapper) if values.get(name) is not None}
+        names = self._list_attributes(state.mapper)
+        if not names:
+            self.plain_mappers.add(state.mapper)
+            return
+        documents = {} if reloaded is None else self._documents.get(state, {})
+        for name in names:
+            if values.get(name) is not None and (reloaded is None or name in reloaded):
+                documents[name] = values[name], fingerprint(values[name])
         if documents:
-            forms = {name: fingerprint(value) for name, value in documents.items()}
-            self._documents[state] = {name: (value, forms[name]) for name, value in documents.items()}
+            self._documents[state] = documents
             # Record the fingerprints for repositories too, because the object may later be passed to a repository.
-            record_fingerprints(entity, forms)
+            record_fingerprints(entity, {name: form for name, (_, form) in documents.items()})
             self._volatile_columns |= _volatile_columns(state.mapper)
             self._kept.append(entity)
             if len(self._kept) > self._sweep_threshold:
-                self.sweep()
+                self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
 
-    def sweep(self) -> list[tuple[object, str]]:
+    def sweep(self, *, collects: bool = False) -> list[tuple[object, str]]:
         """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
         changed = list(self.changed_in_place())
         self._kept.clear()
+        if collects:
+            gc.collect()
         self._kept += self._with_documents()
         self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self._kept))
         return changed
@@ -158,6 +182,26 @@ def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
 
 
 @cache
+def _follow_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
+    """Return the attributes that can be changed in place, and listen for their reloading, which replaces the values."""
+    names = tuple(
+        attribute.key
+        for attribute in mapper.column_attrs
+        if isinstance(column := attribute.columns[0], Column)
+        and is_mutable_type(stored_type(column.type))
+        and not is_labels(column)
+    )
+    if names:
+        event.listen(mapper, "refresh", _note_refresh, raw=True)
+    return names
+
+
+def _note_refresh(state: InstanceState[Any], _context: object, names: Collection[str] | None) -> None:
+    if (note := getattr(state.session, "note_stored", None)) is not None:
+        note(state.obj(), names)
+
+
+@cache
 def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
     """Return the names of a model's JSON columns and of the columns that change on every update."""
     return frozenset(
@@ -165,7 +209,7 @@ def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
         for column in mapper.columns
         if isinstance(column, Column)
         and (
-            isinstance(column.type, JSON)
+            is_mutable_type(stored_type(column.type))
             or column.onupdate
             or column.server_onupdate
             or column is mapper.version_id_col

@@ -7,26 +7,30 @@ default", unless the object was read with NULL in that column.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from decimal import Decimal
+from enum import Enum
 from functools import cache
 from itertools import filterfalse
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, make_transient
-from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.sql import visitors
 
 from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Node
-from mesh_storage.models.base import Base, is_new
-from mesh_storage.models.inspection import LABELS, unlisted
+from mesh_storage.models.base import Base, Versioned, is_new
+from mesh_storage.models.hidden_attributes import StandIn
+from mesh_storage.models.inspection import LABELS, unlisted, version_name
 from mesh_storage.models.labels import has_library_labels
 from mesh_storage.models.object_rollback import UndoLog, mark_written
 from mesh_storage.orm import mutation_tracking
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import Columns, Names
 from mesh_storage.orm.model_info import M, ModelInfo
+from mesh_storage.orm.related_objects import changed_relationships
 from mesh_storage.orm.write_sql import Sent, WriteStatements
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
@@ -45,24 +49,6 @@ class DefaultNeedsSessionError(Exception):
     """A model's Python default returned a value that only a Session can convert to the column's type."""
 
 
-def changed_relationships(attributes: Mapping[str, Any]) -> list[str]:
-    """Return the names of the relationships that the caller has modified on an object.
-
-    The list is empty for a persistent object, because the object's session will flush the changes.
-    """
-    state = attributes.get(STATE)
-    if state is None or (state.has_identity and state.session is not None):
-        return []
-    return [
-        relationship.key
-        for relationship in state.mapper.relationships
-        if relationship.key in attributes
-        and relationship.key in originals_of(state)
-        and not relationship.viewonly
-        and (state.has_identity or any(related is not None for related in state.attrs[relationship.key].history.added))
-    ]
-
-
 def check_changed_labels(entities: Iterable[object]) -> None:
     """Validate the node labels that a session is about to write."""
     for entity in entities:
@@ -72,6 +58,22 @@ def check_changed_labels(entities: Iterable[object]) -> None:
             is_written = not state.has_identity or LABELS in originals_of(state)
             if is_written and labels is not None and not is_sql(labels.__class__):
                 check_labels(f"{type(entity).__name__}.labels", labels)
+
+
+def expect_assigned_versions(entities: Iterable[Any]) -> None:
+    """Make a flush compare the row version that the caller has assigned to a library object, as `update` does.
+
+    SQLAlchemy would compare the version that it loaded, and so accept an outdated form.
+    """
+    for entity in entities:
+        originals = originals_of(instance_state(entity))
+        if not isinstance(entity, Versioned) or (name := version_name(type(entity))) not in originals:
+            continue
+        assigned = vars(entity).get(name)
+        if assigned is None or is_sql(assigned.__class__) or assigned == originals[name]:
+            continue
+        set_committed_value(entity, name, validation.integer(f"{type(entity).__name__}.{name}", assigned, 0, 2**63 - 1))
+        setattr(entity, name, entity.__mapper__.version_id_col)  # This causes an UPDATE even if nothing else changed.
 
 
 def check_bulk_labels(entity: Any, rows: Iterable[Mapping[str, Any]], statement: Any = None) -> None:
@@ -110,7 +112,10 @@ class WritePreparer(Generic[M]):
         self.explicit_nulls = self._nulls - self.columns.ours
         """The attributes for which `put` stores None as NULL, even if they have a default."""
         self._sent_as_null = self._nulls - self.columns.decorated
-        self._defaulted_nulls = self._nulls & self.columns.ours & self.columns.defaults.in_python.keys()
+        self._is_pydantic = hasattr(model.model, "model_fields_set")
+        self._required_values = {name for name in self.columns.required if not model.columns[name].foreign_keys}
+        self._defaulted = self.columns.ours & self.columns.defaults.in_python.keys()
+        self._defaulted_nulls = self._nulls & self._defaulted
 
     def track_stored_nulls(self, entities: Iterable[Any]) -> None:
         """Create the lazy instance state of objects that were read with a NULL, so that `put` keeps the NULL."""
@@ -119,6 +124,58 @@ class WritePreparer(Generic[M]):
             for name in self._defaulted_nulls:
                 if attributes.get(name) is None:
                     self._state(entity)
+
+    def unset_omitted(self, entities: list[M]) -> list[tuple[dict[str, Any], str]]:
+        """Remove each None that SQLModel's constructor has put in a column with a default, and return where it was."""
+        if not self._is_pydantic:
+            return []
+        omitted: list[tuple[dict[str, Any], str]] = []
+        for entity in entities:
+            state = instance_state(entity)
+            attributes = state.dict
+            passed: set[str] = getattr(entity, "model_fields_set", set[str]())
+            for name in () if state.has_identity else (self.columns.filled_in & attributes.keys()) - passed:
+                if attributes[name] is None:
+                    del attributes[name]
+                    originals_of(state).pop(name, None)
+                    omitted.append((attributes, name))
+        return omitted
+
+    def check_assigned(self, entity: M) -> dict[str, Any]:
+        """Validate the columns that a flush is about to write as `update` would, and return their values."""
+        state = instance_state(entity)
+        attributes = state.dict
+        ours = self.columns.ours
+        if state.has_identity:
+            values = self._as_stored(attributes, self.columns.writable & originals_of(state).keys() & attributes.keys())
+            if values.get(LABELS, ...) is None and LABELS in ours:
+                values[LABELS] = {}
+            attributes.update(values)
+        else:
+            values = {name: attributes[name] for name in self.columns.writable & attributes.keys()}
+        # A relationship may still set a foreign key during the flush.
+        self.check_for_session(entity, values, self._required_values if state.has_identity else ())
+        return values
+
+    def check_for_session(self, entity: M, values: dict[str, Any], required: Collection[str] = ()) -> Sent:
+        """Validate values as the fast path does, convert those that psycopg would send differently, and encode them."""
+        model = self._model
+        sent = self.encode(
+            {
+                name: value
+                for name, value in values.items()
+                if name in model.checked_columns
+                and not is_sql(value.__class__)
+                and (value is not None or name in required)
+            }
+        )
+        for name, checked in sent.items():
+            value = values[name]
+            if isinstance(value, (Enum, StandIn)) and model.values[name].is_sent_unchanged:
+                values[name] = vars(entity)[name] = checked
+            elif isinstance(value, float) and name in self.columns.ours:
+                values[name] = vars(entity)[name] = Decimal(value)
+        return sent
 
     def validate(self, entities: list[M]) -> None:
         """Validate the objects that are about to be written.
@@ -271,7 +328,8 @@ class WritePreparer(Generic[M]):
         changed = (
             changed.union(mutation_tracking.changed(entity, model.documents)) if state.has_identity else set(attributes)
         )
-        if state.has_identity and (moved := changed.intersection(model.keys) - columns.ours):
+        assigned_keys = originals_of(state).keys() & model.keys if state.has_identity else ()
+        if moved := [name for name in assigned_keys if state.attrs[name].history.has_changes()]:
             field = f"{model.name}.{min(moved)}"
             raise InvalidInputError(
                 f"{field} was changed, but update uses it to find the row; use uow.session", field=field
@@ -282,11 +340,14 @@ class WritePreparer(Generic[M]):
             skipped |= {LABELS}
         if state.has_identity:  # An attribute that is expired or was never loaded cannot have been changed.
             skipped |= columns.ours - attributes.keys() - originals_of(state).keys()
-        ours = {name: getattr(entity, name) for name in columns.ours - skipped}
-        values = self._as_stored(attributes | ours, [*ours, *(changed - columns.ours) & columns.writable])
+        ours = columns.ours - skipped
+        unloaded = {name: getattr(entity, name) for name in ours - attributes.keys()}
+        values = self._as_stored(attributes | unloaded, [*ours, *(changed - columns.ours) & columns.writable])
         # Attributes that are written only on insert are still validated on update.
-        self.encode({name: values[name] for name in columns.kept & ours.keys()})
-        return {name: value for name, value in values.items() if name not in columns.kept}
+        self.encode({name: values[name] for name in columns.kept & ours})
+        for name in columns.kept:
+            values.pop(name, None)
+        return values
 
     def key_and_version(self, entity: M) -> tuple[list[Any], object]:
         """Return an object's primary key and the version at which it was read, or None if the version is unknown."""
@@ -336,12 +397,12 @@ class WritePreparer(Generic[M]):
 
     def _name(self, attribute: Any) -> str:
         is_own = issubclass(self._model.model, getattr(attribute, "class_", type))
-        name = str(attribute.key if is_own else attribute)
+        name = str(getattr(attribute, "key", attribute) if is_own else attribute)
         return LABELS if name == "labels" and has_library_labels(self._model.model) else name
 
     @staticmethod
     def _state(entity: Any) -> InstanceState[Any]:
-        state: InstanceState[Any] = sa.inspect(entity)
+        state: InstanceState[Any] = instance_state(entity)
         return state
 
     def apply_row(
@@ -356,22 +417,19 @@ class WritePreparer(Generic[M]):
         columns = self.columns
         from_row = columns.overwritten if is_added else columns.overwritten | columns.kept
         gained = dict(zip(model.columns, row, strict=True))
-        before = dict[str, Any]()
         if originals:
             gained |= originals.get(id(attributes), {})
-        missing = set(columns.generated if is_added else gained)
-        for name, value in attributes.items():
-            if value is not None and name in gained:
-                missing.discard(name)
-                if name in from_row:
-                    before[name] = value
-                else:
-                    del gained[name]
+        present = {name for name, value in attributes.items() if value is not None}
+        missing = (columns.generated if is_added else gained.keys()) - present
+        before = {name: attributes[name] for name in present & from_row}
+        given = present - from_row
+        gained = {name: value for name, value in gained.items() if name not in given}
         state = attributes.get(STATE)
         if state is not None and (state.has_identity or not is_added):
             undo_log.note_change(entity)
             before = {name: value for name, value in before.items() if name not in columns.overwritten}
-            if any(gained.get(name, attributes.get(name)) != attributes.get(name) for name in model.keys):
+            key = tuple(gained.get(name, attributes.get(name)) for name in model.keys)
+            if key != (state.identity or tuple(map(attributes.get, model.keys))):
                 make_transient(entity)  # The object now represents a different row.
             for name in originals_of(state).keys() & model.columns.keys():
                 set_committed_value(entity, name, gained.get(name, attributes.get(name)))
@@ -411,8 +469,8 @@ class WritePreparer(Generic[M]):
 
     def _as_stored(self, attributes: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
         values = {name: attributes.get(name) for name in names}
-        for name, value in values.items():
-            if value is None and name in self.columns.ours and not self._is_stored_null(attributes, name):
+        for name in self._defaulted & values.keys():
+            if values[name] is None and not self._is_stored_null(attributes, name):
                 values[name] = self._or_default(attributes, name)
         return values
 

@@ -61,7 +61,10 @@ def export_text(
     has_nodes = kind != "csv" or not routes
     has_routes = kind != "csv" or routes
     topology = storage.run(
-        lambda uow: _read(uow, mesh, kind, has_routes=has_routes), read_only=True, isolation="repeatable read"
+        lambda uow: _read(uow, mesh, kind, has_routes=has_routes),
+        read_only=True,
+        isolation="repeatable read",
+        track_changes=False,
     )
     counts = len(topology.nodes) * has_nodes, len(topology.routes)
     if kind == "csv":

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 
 _OWN_PACKAGES = ("mesh_storage", "contextlib")
-_reported: set[tuple[str, str]] = set()
+_reported = Counter[tuple[str, str]]()
 
 
 def find_call_site() -> str:
@@ -18,8 +19,23 @@ def find_call_site() -> str:
     return "an unknown location" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
+def find_definition(function: object) -> str | None:
+    """Return the file and line at which a function is defined, or None if that is unknown."""
+    code = getattr(function, "__code__", None)
+    return None if code is None else f"{code.co_filename}:{code.co_firstlineno}"
+
+
+def is_reported(mistake: str, site: str) -> bool:
+    """Return whether a mistake has been recorded for this call site."""
+    return (mistake, site) in _reported
+
+
 def is_first_report(mistake: str, site: str) -> bool:
     """Record a mistake, and return whether it is new for this call site."""
-    is_first = (mistake, site) not in _reported
-    _reported.add((mistake, site))
-    return is_first
+    return count_occasion(mistake, site) == 1
+
+
+def count_occasion(mistake: str, site: str) -> int:
+    """Record a mistake, and return how often it has been made at this call site."""
+    _reported[mistake, site] += 1
+    return _reported[mistake, site]

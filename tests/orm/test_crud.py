@@ -214,7 +214,7 @@ def test_put_many_upserts_by_primary_key(uow: UnitOfWork) -> None:
         teams.put_many([Team(name="b"), Team(name="b")])
 
 
-@pytest.mark.parametrize("by", [[Person.email], [Team.name], ["badge"], [], "badge", [Person.team]])
+@pytest.mark.parametrize("by", [[Person.email], [Team.name], ["email"], [], "height", [Person.team]])
 def test_put_rejects_by_columns_without_unique_constraint(uow: UnitOfWork, by: Any) -> None:
     with pytest.raises(InvalidInputError) as error:
         uow.repository(Person).put(Person(email="a"), by=by)

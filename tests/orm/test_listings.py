@@ -142,7 +142,7 @@ def test_repository_rejects_invalid_criteria(uow: UnitOfWork, criterion: Any) ->
 @pytest.mark.parametrize(
     "order_by",
     [
-        *("e-mail", 1, desc("email"), text("email"), func.random(), Team.name, Person.team),
+        *("e-mail", 1, desc("e-mail"), text("email"), func.random(), Team.name, Person.team),
         *(Person.joined - func.now(), func.rank().over(order_by=Person.age), Person.age + func.random()),
     ],
     ids=range(10),

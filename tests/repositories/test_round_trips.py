@@ -112,8 +112,8 @@ UNITS: dict[str, tuple[dict[str, Any], Work, Cost]] = {
     "with a savepoint": ({}, put_in_a_savepoint, Cost(4, 4)),
     "with a savepoint that raises": ({}, put_in_a_savepoint_that_raises, Cost(4, 4)),
     # The last round trip resets the session state.
-    "with a session": ({}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(4, 4)),
-    "read-only, with a session": ({"read_only": True}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(4, 4)),
+    "with a session": ({}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(3, 3)),
+    "read-only, with a session": ({"read_only": True}, lambda uow: uow.session.scalar(text("SELECT 1")), Cost(3, 3)),
 }
 # With `transaction_pooling`, BEGIN and its settings need a separate round trip, because the pooler may delay them. The
 # session state does not need to be reset.
@@ -124,8 +124,6 @@ POOLED = {
     "writing twice": Cost(6, 6),
     "read-only": Cost(3, 3),
     "read-only, with a timeout": Cost(3, 3),
-    "with a session": Cost(3, 3),
-    "read-only, with a session": Cost(3, 3),
 }
 
 

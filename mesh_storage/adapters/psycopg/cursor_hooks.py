@@ -22,6 +22,8 @@ class HookedConnection(BaseConnection[Row]):
     begin: bytes | None = None
     """The SQL that a cursor sends to begin a transaction. If empty, nothing is sent. If None, psycopg sends its own
     BEGIN."""
+    is_reset = False
+    """Whether the server session has been reset since a cursor last used it."""
 
     @property
     def owes_begin(self) -> bool:
@@ -54,6 +56,7 @@ class HookedConnection(BaseConnection[Row]):
                 raise error_from_result(result)
 
     def _start_query(self) -> PQGen[None]:
+        self.is_reset = False
         for sql in self._list_restoring_commands():  # All SQL of sessions and listeners passes through here.
             yield from self._execute(sql)
             self.index_plans.note_success()

@@ -8,7 +8,8 @@ from operator import attrgetter, methodcaller
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
+from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, ORMExecuteState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.sql import operators
 from sqlalchemy.sql.base import ExecutableOption as ExecutableOption
 from sqlalchemy.sql.elements import SQLCoreOperations as SQLCoreOperations
@@ -18,6 +19,8 @@ from sqlalchemy.util import greenlet_spawn as greenlet_spawn
 
 STATE = "_sa_instance_state"
 """The key of the instance state in a mapped object's `__dict__`."""
+MANAGER = "_sa_class_manager"
+"""The key of the class manager in a mapped class's `__dict__`."""
 SESSION_EVENT_NAMES: list[str] = attrgetter("dispatch._event_names")(object.__new__(Session))
 INSTANCE_EVENT_WRAPPER = "sqlalchemy.orm.events.InstanceEvents._listen.<locals>.wrap"
 
@@ -31,7 +34,20 @@ has_listeners: Callable[[sa.Engine | sa.Connection | sa.Dialect], bool] = attrge
 options_of: Callable[[sa.Executable], Iterable[object]] = attrgetter("_with_options")
 populates_existing: Callable[[ORMExecuteState], bool] = attrgetter("load_options._populate_existing")
 emit_before_commit: Callable[[SessionTransaction], None] = methodcaller("_prepare_impl")
+is_clean: Callable[[Session], bool] = methodcaller("_is_clean")
+"""Return whether a session has no new, dirty or deleted objects, without building those three sets."""
 copy_parameter: Callable[[sa.BindParameter[Any]], sa.BindParameter[Any]] = methodcaller("_clone", maintain_key=True)
+
+
+def expects_join(option: Any) -> bool:
+    """Return whether a loader option is or contains `contains_eager`."""
+    return any("eager_from_alias" in step.local_opts for step in getattr(option, "context", ()))
+
+
+def has_criteria(option: Any) -> bool:
+    """Return whether a loader option loads only some of the rows of a relationship."""
+    steps = getattr(option, "context", ())
+    return isinstance(option, LoaderCriteriaOption) or any(step._extra_criteria for step in steps)
 
 
 def cache_key(elements: list[Any]) -> Any:
@@ -54,6 +70,12 @@ def get_listeners(target: Any, event: str) -> tuple[Collection[Any], Collection[
     """Return an event's class-level and instance-level listeners. SQLAlchemy modifies both collections in place."""
     collection = getattr(target.dispatch, event).for_modify(target.dispatch)
     return collection.parent_listeners, collection.listeners
+
+
+def expunge_alone(session: Session, entity: object) -> None:
+    """Expunge an object if it is in the session. Unlike `Session.expunge`, this does not cascade."""
+    if entity in session:
+        session._expunge_states([instance_state(entity)])
 
 
 def find_own_events(session: Session, events: Iterable[str]) -> list[str]:
@@ -93,10 +115,21 @@ def disown_transaction(session: Any) -> None:
 
 
 class HookedSession(Session):
-    """A session that can tell an autoflush from an explicit flush."""
+    """A session that can tell an autoflush from an explicit flush, and listen to selected statements only.
+
+    A `do_orm_execute` listener on the class would add 5% to the CPU time of every query.
+    """
+
+    def _choose_listener(self, statement: Any, parameters: object) -> Callable[[ORMExecuteState], None] | None:
+        raise NotImplementedError
 
     def _wrap_autoflush(self) -> AbstractContextManager[None]:
         raise NotImplementedError
+
+    def _execute_internal(self, statement: Any, params: Any = None, **options: Any) -> Any:
+        if options.get("_add_event") is None and options.get("_parent_execute_state") is None:
+            options["_add_event"] = self._choose_listener(statement, params)
+        return super()._execute_internal(statement, params, **options)
 
     def _autoflush(self) -> None:
         wrapper = self._wrap_autoflush()

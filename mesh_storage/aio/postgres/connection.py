@@ -57,10 +57,15 @@ The prefix avoids name collisions between clients behind a pooler that the setti
 _numbers = count(1)
 _SETS = re.compile(r"\bset(_config)?\b", re.IGNORECASE)
 
-# These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements are kept.
+# These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements and plans are kept.
 _RESET = b"""
     CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; SELECT pg_advisory_unlock_all();
-    DISCARD PLANS; DISCARD TEMP; DISCARD SEQUENCES
+    DISCARD TEMP; DISCARD SEQUENCES
+"""
+_RESET_WITH_PLANS = _RESET + b"; DISCARD PLANS"
+"""The reset after a SET, because a cached plan would outlast the settings that produced it.
+
+Discarding the plans after every session would double the CPU time of the server.
 """
 
 
@@ -372,6 +377,25 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         if self.pgconn.transaction_status != IDLE:
             await self.command(self.commit_sql)
 
+    async def commit_and_reset(self, commit_sql: bytes) -> None:
+        """Commit, and reset the server session in one round trip. If only the reset fails, `unshare` repeats it."""
+        if self._is_pooled:
+            await self.command(commit_sql)
+            return
+        results: list[PGresult] = []
+        try:
+            await self.command(b"%b;%b" % (commit_sql, self._choose_reset()), results)
+        except psycopg.Error as error:
+            if self.closed or not any(result.command_status == b"COMMIT" for result in results):
+                raise
+            logger.debug("reset failed", exc_info=error)
+        else:
+            self.index_plans.note_reset()
+            self.is_reset = True
+
+    def _choose_reset(self) -> bytes:
+        return _RESET_WITH_PLANS if self.has_session_state else _RESET
+
     async def rollback(self) -> None:
         if self.pgconn.transaction_status != IDLE:
             sql_log.log_statement("ROLLBACK")
@@ -384,15 +408,16 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         if is_changed and not self._is_pooled:
             self.events.note_reset()
             try:
-                await self.command(_RESET)
-                self.index_plans.note_reset()
+                if not self.is_reset:
+                    await self.command(self._choose_reset())
+                    self.index_plans.note_reset()
                 for query, parameters in self._initial_settings:
                     await self.execute(query, parameters)
             except psycopg.Error as error:
                 logger.debug("reset failed", exc_info=error)
                 await self.discard()
         self.search_path_changed &= self.events.has_set_state
-        self.is_shared = self.has_session_state = False
+        self.is_shared = self.has_session_state = self.is_reset = False
         if self.closed or not self.events.forget_caller():
             await self.discard()
         else:

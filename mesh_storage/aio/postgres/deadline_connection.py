@@ -140,14 +140,16 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
             self.deadline = deadline
             self._cleaning_up = was_cleaning_up
 
-    async def answer(self) -> PGresult:
-        """Return the last result of the statement that was sent. Raises the same errors as `wait`.
+    async def answer(self, results: list[PGresult] | None = None) -> PGresult:
+        """Return the last result of the statement that was sent, and add all of them to `results`.
+
+        This raises the same errors as `wait`.
 
         Most results arrive quickly, so the sync API first polls the socket directly. Direct polling avoids psycopg's
         generators, which account for a sixth of the cost of a read.
         """
         pgconn = self.pgconn
-        results: list[PGresult] = []
+        results = [] if results is None else results
         try:
             if MAY_BLOCK_MS and not pgconn.flush() and self._poll.poll(MAY_BLOCK_MS):
                 pgconn.consume_input()
@@ -228,11 +230,11 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
         with suppress(psycopg.Error, OSError, RuntimeError):  # The connection may have been lost already.
             abort_in_background(self.pgconn, disconnect=disconnect)
 
-    async def command(self, sql: bytes) -> PGresult:
-        """Execute statements without parameters, in one round trip."""
+    async def command(self, sql: bytes, results: list[PGresult] | None = None) -> PGresult:
+        """Execute statements without parameters, in one round trip. `results` receives the result of each."""
         async with self.lock:
             self._send_command(sql)
-            result = await self.answer()  # The server stops at the first error, so the last result decides.
+            result = await self.answer(results)  # The server stops at the first error, so the last result decides.
         if result.status == _ERROR:
             raise self._error_of(result)
         if self.index_plans.is_distributed and self.pgconn.transaction_status == IDLE:

@@ -103,8 +103,6 @@ class AsyncPool:
         self.server = server
         self._settings = settings
         self._opening = opening
-        self.is_ready = False
-        """Whether the server has been checked, and the pool has not been closed since."""
         self._connect_arguments = dict(server.connect)
         self._engine = create_engine(self._connect_arguments, AsyncServerConnection)
         self.listeners = ListenerTracker(self._engine, are_trusted=settings.auto_batch == "always")
@@ -149,9 +147,14 @@ class AsyncPool:
         if running_loop() is not self._loop:
             self._bind_to_loop()
 
+    def is_ready(self) -> bool:
+        """Return whether the server has been checked and the pool is open. This also does `check_caller`."""
+        if os.getpid() != Process.current.id or running_loop() is not self._loop:  # This test saves a function call.
+            self.check_caller()
+        return self._opening is None and not self.closed
+
     async def make_ready(self, timeout: float | None) -> None:
         """Open a lazy storage, or raise `ClosedError`."""
-        self.check_caller()
         check_open(closed=self.closed)
         await self.checked_server(None if timeout is None else now() + timeout)
 
@@ -182,7 +185,8 @@ class AsyncPool:
             UnavailableError: No connection became available in time, or the server cannot be reached.
             StorageTimeoutError: The timeout of the unit of work expired.
         """
-        if os.getpid() != Process.current.id or running_loop() is not self._loop:  # This test saves a function call.
+        # Testing here saves a function call. A lazy transaction has passed the same test in `is_ready`.
+        if waiting is None and (os.getpid() != Process.current.id or running_loop() is not self._loop):
             self.check_caller()
         if self._isolation is not None and options.isolation is None:
             options = options._replace(isolation=self._isolation)
@@ -196,7 +200,7 @@ class AsyncPool:
             if not has_slot and not options.overflow:
                 waiting_since = now()
                 has_slot = await self._wait(waiting_since, options.timeout, until)
-            if self.closed:
+            if self.closed and (waiting is None or waiting_since):  # A block that is already open may finish.
                 check_open(closed=True)
             connection = await self._idle_connection() if has_slot else None
             is_replacement = False
@@ -284,7 +288,6 @@ class AsyncPool:
     async def close(self) -> None:
         """Close the idle connections. Connections in use are closed when they are released."""
         self.closed = True
-        self.is_ready = False
         self._limit.close()
         self._semaphore.release()  # This wakes one waiter, which raises `ClosedError` and wakes the next waiter.
         await self._discard_idle()
@@ -310,7 +313,6 @@ class AsyncPool:
         if self.observer is not None:
             self.observer.open(self, server)
         self._opening = None
-        self.is_ready = not self.closed
 
     def _start_empty(self) -> None:
         self._idle = deque[AsyncServerConnection]()

@@ -97,7 +97,7 @@ async def read_in_session(
 ) -> T:
     """Call a function that reads a model's rows with a private session."""
     await transaction.connect()
-    await _flush_shared_session(transaction, model.read_footprint, rows)
+    await flush_shared_session(transaction, model.read_footprint, rows)
     # A read-only unit of work must not leave a transaction open between calls. If the private session begins a
     # transaction in such a unit of work, this call ends that transaction.
     ends = not transaction.needs_begin and transaction.session is None and transaction.is_idle()
@@ -133,7 +133,7 @@ async def change_in_session(
         # when `uow.session` commits, so make sure that `uow.session` exists.
         session_of(transaction)
     if rows is not None:
-        await _flush_shared_session(transaction, model.write_footprint, rows)
+        await flush_shared_session(transaction, model.write_footprint, rows)
 
     def change(session: AsyncPrivateSession) -> tuple[T, set[Any]]:
         result = work(session)
@@ -193,15 +193,18 @@ async def write_in_session(
         lent.restore()
         raise
     lent.note_written(transaction.undo_log, keep_defaults=are_added)
+    if transaction.watcher is not None and lent.has_related:
+        transaction.watcher.watch(lent.list_new())
 
 
-async def _flush_shared_session(transaction: AsyncTransaction, footprint: Statement, rows: Parameters) -> None:
+async def flush_shared_session(transaction: AsyncTransaction, footprint: Statement, rows: Parameters) -> None:
+    """Flush `uow.session` as it would be flushed before a statement with this footprint."""
     if transaction.session is not None:
         await transaction.in_session(transaction.session.flush_ahead_of, footprint, rows)
 
 
 async def _run(transaction: AsyncTransaction, footprint: Statement, work: Callable[[AsyncPrivateSession], T]) -> T:
-    """Call a function with a new private session, and translate the errors of SQLAlchemy and the driver."""
+    """Call a function with a new private session, and translate its errors."""
 
     def call() -> T:
         session = transaction.pool.sessions.create(AsyncPrivateSession, transaction, autoflush=False)
@@ -210,6 +213,11 @@ async def _run(transaction: AsyncTransaction, footprint: Statement, work: Callab
         finally:
             session.close()
 
+    return await call_translated(transaction, footprint, call)
+
+
+async def call_translated(transaction: AsyncTransaction, footprint: Statement, call: Callable[[], T]) -> T:
+    """Call a function that uses a session, and translate the errors of SQLAlchemy and the driver."""
     await transaction.perform(transaction.share)
     writes_before = transaction.connection.session_writes
     try:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from mesh_storage.adapters.sqlalchemy import events_of
 from mesh_storage.aio.concurrency import call_sqlalchemy, uninterrupted
 from mesh_storage.aio.postgres.deadline_connection import LOST
 from mesh_storage.aio.postgres.session import session_of
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.postgres.transaction.states import OPEN
 
@@ -29,6 +30,7 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
     name = b"mesh_storage_%d" % len(outer)
     await transaction.perform(_create, transaction, name)
     had_written = transaction.connection.has_written
+    mark = 0 if transaction.watcher is None else transaction.watcher.link_held()
     transaction.savepoints = (*outer, UndoLog(transaction.undo_log))
     try:
         if session is not None:
@@ -42,6 +44,11 @@ async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]
         transaction.savepoints[-1].undo()  # Restore the objects before SQLAlchemy expires their changed attributes.
         await uninterrupted(transaction, _roll_back, transaction, name, error)
         transaction.connection.has_written = had_written
+        if transaction.watcher is not None:
+            transaction.watcher.forget_since(mark)
+        if transaction.tracks_changes and transaction.session is not None and isinstance(error, Exception):
+            with suppress(MeshStorageError):  # The next call reports that the transaction has failed.
+                await transaction.in_session(transaction.session.load_expired)
         raise
     transaction.savepoints = outer
     await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)

@@ -7,8 +7,8 @@ Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from itertools import chain
 from typing import Any, cast
@@ -17,23 +17,32 @@ from weakref import WeakSet
 import sqlalchemy
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
-from sqlalchemy.orm.attributes import flag_modified
+from sqlalchemy.orm.attributes import flag_modified, instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
-from mesh_storage.adapters.sqlalchemy import HookedSession, emit_before_commit, events_of, find_own_events
+from mesh_storage.adapters.sqlalchemy import (
+    HookedSession,
+    emit_before_commit,
+    events_of,
+    find_own_events,
+    is_clean,
+    originals_of,
+)
 from mesh_storage.aio.concurrency import call_back
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.session_tracker import SessionTracker
-from mesh_storage.orm.write_values import check_bulk_labels, check_changed_labels
+from mesh_storage.orm.tracked_objects import TrackedObjects, check_assigned_versions
+from mesh_storage.orm.write_values import check_bulk_labels, check_changed_labels, expect_assigned_versions
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 
 logger = logging.getLogger("mesh_storage")
 
 _MAX_FLUSHES = 100
+_NO_OP = nullcontext()
 
 
 def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
@@ -56,9 +65,12 @@ def flush_until_clean(session: Session, flush: Callable[[], None]) -> None:
 
 def _get_key_and_version(entity: Any) -> tuple[object, object]:
     """Return an object's identity key and version. The version is False if the model has no version column."""
-    state = inspect(entity)
+    state = instance_state(entity)
     column = state.mapper.version_id_col
-    return state.key, column is not None and state.dict.get(state.mapper.get_property_by_column(column).key)
+    if column is None:
+        return state.key, False
+    name = state.mapper.get_property_by_column(column).key
+    return state.key, originals_of(state).get(name, state.dict.get(name))
 
 
 class AsyncJoinedSession(HookedSession):
@@ -70,20 +82,26 @@ class AsyncJoinedSession(HookedSession):
     """Whether the caller has accessed the session, and so may have changed server session settings."""
     next_query: ORMExecuteState | None = None
     """The ORM statement that is about to be executed and will trigger the next autoflush."""
+    tracked: TrackedObjects | None = None
+    """The bookkeeping of a unit of work that tracks changes, or None in any other."""
+    is_flushing = False
     _compares_all_json = True
     _is_prepared = False
+    _has_warned = False
 
     def __init__(self, transaction: AsyncTransaction, **options: Any) -> None:
         super().__init__(**options)
         self._joined = transaction
-        self._written = WeakSet[InstanceState[Any]]()
+        self._written: WeakSet[InstanceState[Any]] = WeakSet()
         self._followed: dict[int, SessionTransaction] = {}
         """The session's nested transaction for each savepoint of the unit of work, keyed by nesting depth."""
         self._splits: dict[SessionTransaction, tuple[UndoLog, UndoLog]] = {}
         """Maps each savepoint that the caller opened through the session to two undo logs. The first log records the
         writes before the savepoint, and the second records the writes after it."""
         self._following_rollback = False
-        self._held = SessionTracker(self)
+        self._held = SessionTracker(self, tracks_changes=transaction.tracks_changes)
+        if transaction.tracks_changes:
+            self.tracked = TrackedObjects(self)
 
     def application_state(self) -> dict[str, Any]:
         """Return the attributes that the application has set on the session, such as a tenant for its listeners."""
@@ -122,17 +140,51 @@ class AsyncJoinedSession(HookedSession):
         """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
         if self.autoflush and not self._joined.options.read_only:
             changed_json = self._held.changed_ahead_of(statement, parameters)
-            if changed_json or self.new or self.deleted or self.dirty:
-                with self._flushing_only(changed_json):
+            if changed_json or self.has_pending_changes():
+                with self.flushing_only(changed_json):
                     self.flush()
+
+    def has_pending_changes(self) -> bool:
+        """Return whether a flush may have something to write, apart from in-place JSON changes."""
+        return not is_clean(self)
+
+    def flush_with(self, entities: Iterable[Any]) -> None:
+        """Flush, but look for in-place JSON changes only in these objects and in those that have other changes."""
+        changed_json = list(self._held.changed_in_place(entities))
+        if changed_json or self.has_pending_changes():
+            with self.flushing_only(changed_json):
+                self.flush()
+
+    @contextmanager
+    def synchronizing(self) -> Generator[None]:
+        """Flush before the repository writes in this block and refresh their rows, even if autoflush is off."""
+        autoflush, self.autoflush = self.autoflush, True
+        try:
+            yield
+        finally:
+            self.autoflush = autoflush
+
+    def load_expired(self, entities: Iterable[Any] | None = None) -> None:
+        """If changes are tracked, load the expired columns of these objects or of all, so that they can be read."""
+        if self.tracked is not None:
+            self.note_all_stored(
+                self.tracked.load_expired(self.identity_map.values() if entities is None else entities)
+            )
+            self.tracked.reload_relationships()
+
+    def _choose_listener(self, statement: Any, parameters: object) -> Callable[[ORMExecuteState], None] | None:
+        may_write_rows = parameters and not getattr(statement, "is_select", False)
+        return _note_statement if may_write_rows or self._held.has_documents else None
 
     def _wrap_autoflush(self) -> AbstractContextManager[None]:
         """Check JSON values for in-place changes only if the next query may depend on them."""
         query, self.next_query = self.next_query, None
-        return self._flushing_only(self._held.changed_ahead_of_query(query) if query and self.autoflush else ())
+        if not self._held.has_documents:
+            return _NO_OP
+        return self.flushing_only(self._held.changed_ahead_of_query(query) if query and self.autoflush else ())
 
     @contextmanager
-    def _flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
+    def flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
         """During this block, flush only the given in-place JSON changes instead of checking every object."""
         for entity, name in changed_json:
             flag_modified(entity, name)
@@ -169,23 +221,43 @@ class AsyncJoinedSession(HookedSession):
 
         If the flush fails, SQLAlchemy rolls back, and the unit of work must be rolled back too.
         """
-        if self._joined.options.read_only and (self.new or self.deleted or any(map(self.is_modified, self.dirty))):
-            self._joined.options.check_writable()
         # Before every flush, check the dirty objects for JSON values that were modified in place. The flush marks their
         # JSON values as saved, so such a change could not be detected afterward.
-        for entity, name in self._held.sweep() if self._compares_all_json else self._held.changed_in_place(self.dirty):
-            flag_modified(entity, name)
-        self._written.update(map(inspect, chain(self.new, self.deleted)))
+        if self._held.has_documents:
+            held = self._held
+            for entity, name in held.sweep() if self._compares_all_json else held.changed_in_place(self.dirty):
+                flag_modified(entity, name)
+        if self.has_pending_changes():
+            self._flush_changes(objects)
+        else:
+            super().flush(objects)
+
+    def _flush_changes(self, objects: Sequence[Any] | None) -> None:
+        new = [*self.new]
+        deleted = [*self.deleted]
+        if self.tracked is not None and self.tracked.outdated:
+            self.tracked.keep_assignments(self.dirty)
         changed = list(filter(self.is_modified, self.dirty))
+        if new or deleted or changed:
+            self._joined.options.check_writable()
+        # If a value is invalid, nothing has been sent, so the caller may correct it and continue.
+        if self.tracked is not None:
+            self.tracked.prepare_flush(chain(new, changed))
+            for new_entity in new:
+                self._joined.undo_log.note_new(new_entity)
+        self._written.update(map(instance_state, chain(new, deleted)))
         for changed_entity in changed:
             self._joined.undo_log.note_change(changed_entity)
-        compared = frozenset(map(_get_key_and_version, chain(changed, self.deleted)))
+        expect_assigned_versions(chain(changed, deleted))
+        compared = frozenset(map(_get_key_and_version, chain(changed, deleted)))
+        was_flushing, self.is_flushing = self.is_flushing, True
+        autoflush, self.autoflush = self.autoflush, False  # A listener may call a repository.
         try:
-            check_changed_labels(chain(self.new, changed))
-            with self.no_autoflush:  # Prevent a nested autoflush if a listener calls a repository.
-                super().flush(objects)
-            for changed_entity in changed:
-                self._held.note(changed_entity)
+            check_changed_labels(chain(new, changed))
+            if self.tracked is not None:
+                check_assigned_versions(changed)
+            super().flush(objects)
+            self.note_all_stored(changed)
         except BaseException as error:
             failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
             # Inside a savepoint created by the caller, SQLAlchemy rolls back only that savepoint, so the transaction
@@ -195,6 +267,9 @@ class AsyncJoinedSession(HookedSession):
             if failure is error:
                 raise
             raise failure from error
+        finally:
+            self.is_flushing = was_flushing
+            self.autoflush = autoflush
 
     def bulk_insert_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
         """Check the rows and insert them. SQLAlchemy has no event for this method."""
@@ -212,6 +287,28 @@ class AsyncJoinedSession(HookedSession):
         """Flush without committing, because the unit of work may still roll the changes back."""
         self.flush()
         self.awaits_commit = True
+        steps = self._joined.undo_log.before
+        if self._joined.connection.has_written and self._warn_of_discarded_rows not in steps[-1:]:
+            self._has_warned = False
+            steps.append(self._warn_of_discarded_rows)
+
+    def warn_of_missing_commit(self) -> None:
+        """Log that the block has ended after `session.commit()`, but without a commit of the unit of work."""
+        self._has_warned = True
+        logger.warning(
+            "the unit of work was rolled back because only session.commit() was called: call uow.commit(), or use "
+            "begin()",
+            extra={"event": "rollback"},
+        )
+
+    def _warn_of_discarded_rows(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "a rollback discarded the rows that were written before session.commit(), which only flushes in a unit "
+                "of work. Call uow.commit() to store them, or use uow.savepoint() to roll back only a part",
+                extra={"event": "rollback"},
+            )
 
     def rollback(self) -> None:
         """Roll back the whole unit of work, including changes made through repositories."""
@@ -226,8 +323,18 @@ class AsyncJoinedSession(HookedSession):
         """
         savepoint = self.get_nested_transaction()
         joined = self._joined
+        if savepoint is not None and self._held.has_documents:
+            for entity, name in self._held.sweep():  # SQLAlchemy expires only the objects that it knows to be changed.
+                if entity in self:
+                    flag_modified(entity, name)
         if savepoint is not None and savepoint in self._splits:
             self._splits[savepoint][1].undo()
+        elif self.tracked is not None and not self._following_rollback:
+            joined.undo_log.undo()  # A flush has failed. Restore the objects before SQLAlchemy expires them.
+        if self.tracked is not None and savepoint is None:
+            self.tracked.save_values(self.identity_map.values())
+        elif self.tracked is not None:
+            self.tracked.note_savepoint_rollback()
         if self._following_rollback or joined.is_waiting:
             return
         if joined.is_idle() and not joined.connection.sqlalchemy.in_transaction():
@@ -245,9 +352,25 @@ class AsyncJoinedSession(HookedSession):
         if ended in self._splits:
             self._splits.pop(ended)[0].join()
 
-    def note_stored(self, entity: Any) -> None:
-        """Record an object's current state as the state stored in the database."""
-        self._held.note(entity)
+    def note_stored(self, entity: Any, reloaded: Collection[str] | None = None) -> None:
+        """Record an object's current state, or the `reloaded` attributes, as the state stored in the database."""
+        self._held.note(entity, reloaded)
+
+    def note_all_stored(self, entities: Iterable[Any]) -> None:
+        for entity in entities:
+            self._held.note(entity)
+
+    def note_loaded(self, state: InstanceState[Any]) -> None:
+        """Record an object that a query has added to the session."""
+        if state.mapper not in self._held.plain_mappers:
+            self._held.note(state.obj())
+        if self.tracked is not None and self.tracked.loaded is not None:
+            self.tracked.loaded.add(state)
+
+    def note_undeleted(self, entity: Any) -> None:
+        """Record an object whose deletion is being rolled back."""
+        if self.tracked is not None:
+            self.tracked.save_values([entity])
 
     def follow_rollback(self) -> None:
         """Update the session after a rollback. Objects inserted in the transaction become transient again."""
@@ -272,7 +395,8 @@ class AsyncJoinedSession(HookedSession):
     def prepare_commit(self) -> None:
         """Flush, and release the savepoints that the caller has left open."""
         self.flush()
-        flush_until_clean(self, self.flush)
+        if self.has_pending_changes():
+            flush_until_clean(self, self.flush)
         while (nested := self.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
         if events_of(self).before_commit and not self._is_prepared:
@@ -280,12 +404,21 @@ class AsyncJoinedSession(HookedSession):
             # when they can no longer write.
             emit_before_commit(self.get_transaction() or super().begin())
             self._is_prepared = True
+        self.load_expired()
 
-    def follow_commit(self) -> None:
+    def follow_commit(self, has_written: bool) -> None:  # noqa: FBT001 - called through `call_sqlalchemy`
         """Update the session after a commit, so that flushed objects stay persistent."""
         self.awaits_commit = self._is_prepared = False
         self._written.clear()
+        if self.tracked is not None:
+            self.tracked.note_commit(has_written=has_written)
         super().commit()
+
+    def end(self) -> None:
+        """Close the session at the end of the unit of work."""
+        self.close()
+        if self.tracked is not None:
+            self.tracked.restore_values()
 
     def detach(self) -> None:
         """Expunge objects so that they stay readable, because a rollback would expire all their attributes.
@@ -312,29 +445,31 @@ class AsyncJoinedSession(HookedSession):
 @cache
 def _own_attributes() -> set[str]:
     """Return the attribute names that SQLAlchemy and the library set on a session, except `execution_options`."""
-    session = AsyncJoinedSession(cast("Any", None))
+    session = AsyncJoinedSession(cast("Any", AsyncTransaction))  # The class has the default values.
     return {*vars(session), *dir(AsyncJoinedSession)} - {"execution_options"}
 
 
 event.listen(AsyncJoinedSession, "after_rollback", AsyncJoinedSession.note_rollback)
 event.listen(AsyncJoinedSession, "after_transaction_end", AsyncJoinedSession.note_end)
-for _becomes_stored in ("loaded_as_persistent", "pending_to_persistent", "detached_to_persistent"):
+event.listen(AsyncJoinedSession, "loaded_as_persistent", AsyncJoinedSession.note_loaded, raw=True)
+event.listen(AsyncJoinedSession, "deleted_to_persistent", AsyncJoinedSession.note_undeleted)
+for _becomes_stored in ("pending_to_persistent", "detached_to_persistent"):
     event.listen(AsyncJoinedSession, _becomes_stored, AsyncJoinedSession.note_stored)
 
 
-@event.listens_for(AsyncJoinedSession, "do_orm_execute")
-def _note_query(executed: ORMExecuteState) -> None:
+def _note_statement(executed: ORMExecuteState) -> None:
     cast("AsyncJoinedSession", executed.session).next_query = executed
+    if executed.parameters and not executed.is_select:
+        _check_labels(executed)
+        _check_versions(executed)
 
 
-@event.listens_for(AsyncJoinedSession, "do_orm_execute")
 def _check_labels(executed: ORMExecuteState) -> None:
     rows = executed.parameters
     if rows and (executed.is_insert or executed.is_update) and executed.bind_mapper is not None:
         check_bulk_labels(executed.bind_mapper, [rows] if isinstance(rows, Mapping) else rows, executed.statement)
 
 
-@event.listens_for(AsyncJoinedSession, "do_orm_execute")
 def _check_versions(executed: ORMExecuteState) -> None:
     """Raise a clear error if a bulk UPDATE by primary key omits the row versions. SQLAlchemy would raise `KeyError`."""
     mapper = executed.bind_mapper

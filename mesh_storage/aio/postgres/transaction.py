@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from types import SimpleNamespace
@@ -35,6 +35,7 @@ from mesh_storage.errors import (
     UnavailableError,
     translate,
 )
+from mesh_storage.models.change_watcher import ChangeWatcher
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
@@ -158,6 +159,18 @@ class AsyncTransaction:
     """The time from which a lazy transaction's timeout counts."""
     connected_at: float | None = None
     warn_at_commit: Callable[[], None] | None = None
+    tracks_changes = False
+    """Whether the model repositories return the objects of the session."""
+    reports_changes = False
+    """Whether a commit warns of the changes that it does not store."""
+    watcher: ChangeWatcher | None = None
+    """The recorder of those changes, which the first model repository creates."""
+    handler: object = None
+    """The function of the consumer or the periodic task for which the transaction runs, if any."""
+    is_ending = False
+    """Whether the block has ended, so that no statement of the caller follows the commit."""
+    _has_ended = False
+    """Whether that commit has succeeded, so that nothing is left to roll back."""
     has_results = False
     _changes_versions = False
     _autocommit_prefix: tuple[bytes, ...] = ()
@@ -200,7 +213,7 @@ class AsyncTransaction:
         checkout = self.checkout
         try:
             if checkout.failure is not None:
-                raise failed_before(checkout.failure) from checkout.failure
+                raise failed_before(checkout.failure) from checkout.failure  # noqa: TRY301 - the first failure is kept
             options = checkout.options
             if options.timeout is not None:
                 options = options.after(now() - self.opened_at)
@@ -214,6 +227,9 @@ class AsyncTransaction:
             self.connected_at = now()
         except MeshStorageError as error:  # A caller that catches this error must not commit the rest of its work.
             checkout.failure = checkout.failure or error
+            raise
+        except BaseException as error:
+            checkout.failure = UnavailableError(f"acquiring a connection was interrupted by {type(error).__name__}")
             raise
         finally:
             self._busy.release()
@@ -507,6 +523,11 @@ class AsyncTransaction:
         """Whether `uow.session` holds objects, so that a bulk statement must return the keys of its rows."""
         return self.session is not None and bool(self.session.identity_map)
 
+    def note_saved(self, entities: Sequence[object]) -> None:
+        """Stop reporting the changes of objects that were written or deleted, unless a savepoint undoes that."""
+        if self.watcher is not None and (saved := self.watcher.forget(entities)) and self.savepoints:
+            self.undo_log.before.append(partial(self.watcher.recall, saved))
+
     def without_autoflush(self, entities: Iterable[object]) -> AbstractContextManager[object]:
         """Disable autoflush in the block if the session contains any of the objects that are about to be written."""
         if self.session is None or not any(entity in self.session for entity in entities):
@@ -604,7 +625,7 @@ class AsyncTransaction:
         connection = self.checkout.connection
         options = self.checkout.options
         status = connection.pgconn.transaction_status
-        connection.has_written = False
+        has_written, connection.has_written = connection.has_written, False
         if self.checkout.failure or status == ABORTED:
             await self._reject_commit()
         try:
@@ -622,9 +643,10 @@ class AsyncTransaction:
         if self._undo_log is not None:
             self._end_writes(UndoLog.settle)
         if self.session is not None:
-            await call_sqlalchemy(self.session.follow_commit)
+            await call_sqlalchemy(self.session.follow_commit, has_written)
         if options.position:
             await self._note_position()
+        self._has_ended = self.is_ending and connection.pgconn.transaction_status == IDLE
         # This commit, or an earlier autocommit statement, was not confirmed by the standby.
         if connection.unreplicated:
             connection.unreplicated = False
@@ -647,12 +669,17 @@ class AsyncTransaction:
     async def _commit_unconnected(self) -> bool:
         """Commit a transaction that has sent nothing, and return True, unless it has to connect for the commit."""
         options = self.options
+        if self._busy.locked():
+            raise self._unusable_error()
         if self.checkout.failure is not None:
             await self._reject_commit()
-        if options.fence or options.position or self.session is not None:
+        if options.fence or options.position:
             await self.connect()
             return False
-        options.after(now() - self.opened_at)
+        options.after(now() - self.opened_at)  # This raises if the timeout has expired.
+        self._end_writes(UndoLog.settle)
+        if self.session is not None:
+            await call_sqlalchemy(self.session.follow_commit, False)
         return True
 
     async def _commit(self) -> None:
@@ -679,7 +706,11 @@ class AsyncTransaction:
             finally:
                 connection.commit_sql = b"COMMIT"
             return
-        await connection.command(sql)
+        # Citus may pass a string of commands on to its workers.
+        if self.is_ending and self._needs_reset() and not self.checkout.pool.is_distributed:
+            await connection.commit_and_reset(sql)
+        else:
+            await connection.command(sql)
         if wrapper.in_transaction():
             await call_sqlalchemy(wrapper.commit)  # This only updates SQLAlchemy's transaction state.
 
@@ -707,6 +738,8 @@ class AsyncTransaction:
         failure = self.checkout.failure
         self._end_writes(UndoLog.settle if failure and failure.committed == "locally" else UndoLog.undo)
         self.checkout.failure = None
+        if self.watcher is not None:
+            self.watcher.forget_since(0)
         if self.is_waiting:
             if self.session is not None:
                 await call_sqlalchemy(self.session.follow_rollback)
@@ -771,11 +804,14 @@ class AsyncTransaction:
         if connection.cancelled and not self._busy.locked():
             await connection.discard()
 
+    def _needs_reset(self) -> bool:
+        return self.checkout.connection.has_session_state or (self.session is not None and self.session.is_exposed)
+
     async def abandon(self) -> None:
         """Close a lazy transaction that never acquired a connection."""
         self.state = RELEASED
         if self.session is not None:
-            await call_sqlalchemy(self.session.close)
+            await call_sqlalchemy(self.session.end)
 
     async def close(self) -> bool:
         """Roll back uncommitted work, reset the session state, and return whether the connection can be reused."""
@@ -786,19 +822,17 @@ class AsyncTransaction:
         is_exclusive = not self._busy.locked()
         with connection.grace():
             try:
-                if is_exclusive and session is not None:
+                if is_exclusive and session is not None and not self._has_ended:
                     await call_sqlalchemy(session.detach)
-                if is_exclusive:
+                if is_exclusive and not self._has_ended:
                     await self._rollback()
             finally:
                 if self.state is OPEN:
                     self.state = RELEASED
                 if session is not None:
-                    await call_sqlalchemy(session.close)
+                    await call_sqlalchemy(session.end)
             if is_exclusive and self.is_idle():
-                await connection.unshare(
-                    is_changed=connection.has_session_state or (session is not None and session.is_exposed)
-                )
+                await connection.unshare(is_changed=self._needs_reset())
             if is_exclusive and self.is_idle() and connection.events.needs_checkin:
                 await call_sqlalchemy(connection.events.check_in, True)
         return is_exclusive and self.is_idle()

@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any, Generic, TypeAlias, cast
+from typing import Any, Generic, TypeAlias
 
 from sqlalchemy import ClauseElement
 from sqlalchemy.orm import QueryableAttribute
 
-from mesh_storage.aio.postgres.private_session import StaleRowError
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.paths.base import AsyncPath
-from mesh_storage.aio.repositories.paths.choice import choose_delete_path, choose_path, choose_write_path
+from mesh_storage.aio.repositories.paths.choice import choose_delete_path, choose_path
+from mesh_storage.aio.repositories.paths.detached_writer import AsyncDetachedWriter
 from mesh_storage.aio.repositories.paths.direct import AsyncDirectPath
 from mesh_storage.aio.repositories.paths.session import AsyncSessionPath
-from mesh_storage.errors import ConflictError, InvalidInputError, MissingReferenceError, NotFoundError
-from mesh_storage.models.base import UNDONE, Base
-from mesh_storage.models.hidden_attributes import only_hidden_changed
+from mesh_storage.aio.repositories.paths.tracked import AsyncTrackedPath
+from mesh_storage.aio.repositories.paths.tracked_writer import AsyncTrackedWriter
+from mesh_storage.errors import (
+    ConflictError,
+    InvalidInputError,
+    MissingReferenceError,
+    NotFoundError,
+)
+from mesh_storage.models.change_watcher import ChangeWatcher
 from mesh_storage.orm.allowlist import allowlist_of, allows_load
 from mesh_storage.orm.column_codecs import is_sql
 from mesh_storage.orm.column_defaults import Names
@@ -35,12 +40,13 @@ from mesh_storage.tables.call_modes import autocommits, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[object]
-"""Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. Accessing a relationship that
-was not loaded raises SQLAlchemy's `DetachedInstanceError`. Type checkers accept any items, because they see an SQLModel
-relationship as a value of its annotated type."""
+"""Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. On a detached object, accessing
+a relationship that was not loaded raises SQLAlchemy's `DetachedInstanceError`. Type checkers accept any items, because
+they see an SQLModel relationship as a value of its annotated type."""
 EXPRESSIONS: tuple[type, ...] = (ClauseElement, QueryableAttribute)
 """The types that distinguish a criterion from a primary key value."""
 
+_NOTHING: Sequence[Any] = ()
 _ADD_CRITERION = "add a criterion, or use first() or list()"
 
 
@@ -63,6 +69,10 @@ class AsyncModelRepository(Generic[M]):
         self._transaction = transaction
         if model is not None:
             self._model = model
+        elif not self._model.is_current:
+            self._model = model_of(self._model.model)
+        if transaction.reports_changes and transaction.watcher is None:
+            transaction.watcher = ChangeWatcher()
 
     @property
     def fallback_reasons(self) -> tuple[str, ...]:
@@ -74,6 +84,8 @@ class AsyncModelRepository(Generic[M]):
         """
         session = self._transaction.session
         calls_by_reason = dict[str, dict[str, None]]()
+        if self._transaction.tracks_changes:
+            calls_by_reason["track_changes"] = dict.fromkeys(ALL_CALLS)
         mapper = self._model.mapper
         for call in ALL_CALLS:
             reasons = [
@@ -98,9 +110,8 @@ class AsyncModelRepository(Generic[M]):
             return await self._find_one((key, *more), load, for_update)
         whole = (key, *more) if len(model.keys) == 1 else model.whole_key(key, more)
         parameters = model.key(whole)
-        related = (
-            self._validate_read_options(load, for_update=for_update) if load != () or for_update is not False else ()
-        )
+        is_plain = load is _NOTHING and for_update is False
+        related = _NOTHING if is_plain else self._validate_read_options(load, for_update=for_update)
         return await self._path(READS, related).find(whole, parameters, related, for_update)
 
     @reads
@@ -244,8 +255,7 @@ class AsyncModelRepository(Generic[M]):
 
     async def add_many(self, entities: Iterable[M]) -> builtins.list[M]:
         """Insert many objects atomically in one statement, and return them with their generated values."""
-        listed = self._validate_entities(entities)
-        return await self._write_path(listed, "add").add(listed)
+        return await self._writer().add(self._validate_entities(entities))
 
     async def put(self, entity: M, *, by: Iterable[object] | None = None) -> M:
         """Insert an object, or update the existing row with the attributes that are set on it.
@@ -268,10 +278,8 @@ class AsyncModelRepository(Generic[M]):
     async def put_many(self, entities: Iterable[M], *, by: Iterable[object] | None = None) -> builtins.list[M]:
         """Insert or update many objects atomically, like `put`, and return them. Their keys must be distinct."""
         listed = self._validate_entities(entities)
-        path = self._write_path(listed, "put")
-        preparer_of(self._model).track_stored_nulls(listed)
         keys, nulls_count = await self._put_key(listed, by) if listed else ((), False)
-        return await path.put(listed, keys, nulls_count=nulls_count)
+        return await self._writer().put(listed, keys, nulls_count=nulls_count)
 
     @autocommits
     async def update(self, entity: M) -> M:
@@ -288,16 +296,8 @@ class AsyncModelRepository(Generic[M]):
                 version.
             AlreadyExistsError, MissingReferenceError, InvalidInputError: Raised in the same cases as by `add`.
         """
-        path = self._write_path(self._validate_entities([entity]), "update")
-        key, expected = preparer_of(model_of(type(entity))).key_and_version(entity)
-        while True:
-            try:
-                return await path.update(entity, key, expected)
-            except StaleRowError as stale:
-                try:
-                    expected = await self._resolve_version_mismatch(entity, key, expected)
-                except (ConflictError, NotFoundError) as error:
-                    raise self._transaction.fail(error) if stale.has_written else error from None
+        preparer_of(self._model).validate([entity])
+        return await self._writer().update(entity)
 
     @autocommits
     async def update_many(self, *criteria: Criterion, values: Mapping[Any, Any]) -> int:
@@ -339,7 +339,9 @@ class AsyncModelRepository(Generic[M]):
         given = key if model.model in key.__class__.__mro__ and not more else None
         whole = model.whole_key(key, more) if given is None else model.key_of(given)
         parameters = model.key(whole)
-        path = choose_delete_path(self._transaction, model, cascade=validation.flag("cascade", cascade))
+        validation.flag("cascade", cascade)
+        transaction = self._transaction
+        path = self._path(DELETES) if self._is_tracked() else choose_delete_path(transaction, model, cascade=cascade)
         if self._cascade_locks:
             await self._lock_cascade([whole])
         try:
@@ -350,6 +352,8 @@ class AsyncModelRepository(Generic[M]):
             raise
         if not existed:
             raise model.not_found(whole)
+        if given is not None:
+            transaction.note_saved([given])
 
     @autocommits
     async def delete_many(self, *criteria: Criterion) -> int:
@@ -365,10 +369,18 @@ class AsyncModelRepository(Generic[M]):
 
     def _path(self, call: str, load: Sequence[Any] = ()) -> AsyncPath[M]:
         """Return the path that executes a read, a bulk write or a bulk deletion."""
+        if self._transaction.tracks_changes and self._is_tracked():  # The first test saves a function call.
+            return AsyncTrackedPath(self._transaction, self._model)
         return choose_path(self._transaction, self._model, call, load)
 
-    def _write_path(self, entities: builtins.list[M], method: str) -> AsyncPath[M]:
-        return choose_write_path(self._transaction, self._model, entities, method)
+    def _writer(self) -> AsyncDetachedWriter[M] | AsyncTrackedWriter[M]:
+        """Return the object that executes `add`, `put` and `update`."""
+        return (AsyncTrackedWriter if self._is_tracked() else AsyncDetachedWriter)(self._transaction, self._model)
+
+    def _is_tracked(self) -> bool:
+        """Return whether a call uses `uow.session`. That of a flush listener cannot, because flushes do not nest."""
+        session = self._transaction.session
+        return self._transaction.tracks_changes and (session is None or not session.is_flushing)
 
     async def _lock_cascade(self, keys: Sequence[Sequence[Any]]) -> None:
         self._transaction.require_transaction()
@@ -378,7 +390,7 @@ class AsyncModelRepository(Generic[M]):
     def _validate_read_options(self, load: Load, *, for_update: ForUpdate = False) -> Sequence[Any]:
         """Check the options of a read, and return the items of `load`."""
         if for_update is not False:
-            if for_update is not True and for_update != "skip_locked":
+            if for_update is not True and not (isinstance(for_update, str) and for_update == "skip_locked"):
                 raise InvalidInputError("for_update must be True, False or 'skip_locked'", field="for_update")
             if not self._model.can_lock:
                 raise InvalidInputError(
@@ -408,7 +420,10 @@ class AsyncModelRepository(Generic[M]):
     async def _find_one(self, criteria: Sequence[Any], load: Load, for_update: ForUpdate) -> M | None:
         related = self._validate_read_options(load, for_update=for_update)
         path = self._path(READS, related)
-        build_listing = partial(Listing, self._model, criteria, None, is_paged=False)
+
+        def build_listing() -> Listing[M]:
+            return Listing(self._model, criteria, None, is_paged=False)
+
         if path.is_direct and len(criteria) == 1 and not for_update and (match := match_unique(self._model, *criteria)):
             column, sent = match
             entities = await path.look_up(column.bind(sent), build_listing, related, 2)
@@ -478,34 +493,6 @@ class AsyncModelRepository(Generic[M]):
     ) -> tuple[Names, bool]:
         """Return the attributes by which `put` matches these objects, and whether NULL values match each other."""
         return preparer_of(self._model).columns.unique(by)
-
-    async def _resolve_version_mismatch(self, entity: M, key: builtins.list[Any], expected: object) -> Any:
-        """Handle a version mismatch. If it is not a real conflict, return the stored version for retrying the update.
-
-        Raises:
-            ConflictError: Another transaction has changed the object's data.
-            NotFoundError: The row does not exist.
-        """
-        model = self._model
-        with self._transaction.without_autoflush([entity]):
-            stored = await choose_path(self._transaction, model, READS, ()).find(key, model.key(key), (), False)
-        if stored is None:
-            raise model.not_found(key)
-        name = model.name
-        version = preparer_of(model_of(type(stored))).columns.version
-        described = f"the {name} {self._model.describe_key(key)}"
-        actual: Any = version and getattr(stored, version)
-        if expected is None or actual == expected:
-            raise ConflictError(
-                f"{described} was re-created concurrently, or a row-level security policy prevents the update"
-            )
-        if actual == getattr(entity, UNDONE, None) or only_hidden_changed(cast("Base", stored), cast("Base", entity)):
-            return actual
-        raise ConflictError(
-            f"{described} was read in version {expected}, but has version {actual}; read it and change it again",
-            actual=actual,
-            compared=(name, key[0] if len(key) == 1 else (*key,), expected),
-        )
 
 
 class AsyncRuntimeReader(AsyncModelRepository[M]):

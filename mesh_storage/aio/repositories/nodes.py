@@ -21,6 +21,7 @@ from mesh_storage.models.type_variables import NodeT
 from mesh_storage.nodes import removal_sql
 from mesh_storage.nodes.filters import NodeFilters, NodeOrder, takes_filters
 from mesh_storage.nodes.listing import NODES, NodeListing, ambiguous_names, with_states
+from mesh_storage.nodes.selectors import parse_selector
 from mesh_storage.orm.column_defaults import Names, attribute_list
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import Listing, OrderBy
@@ -95,20 +96,21 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             return await super().put_many(listed, by=by)
         by_name = [node for node in listed if not _has_id(node)] if by_id else listed
         try:
-            await super().put_many(by_name, by=(Node.mesh_id, Node.name))
+            stored = await super().put_many(by_name, by=(Node.mesh_id, Node.name))
         except AlreadyExistsError as error:
             if error.constraint == "nodes_pkey":
                 error.args = (f"{error}; put() matches nodes by mesh and name, so use update() to rename or move one",)
             raise
         if by_id:
             try:
-                await super().put_many(by_id)
+                stored = [*stored, *await super().put_many(by_id)]
             # The first `put_many` call above has already written the nodes that are matched by name. Mark the
             # transaction as failed, so that the caller cannot commit only a part of the batch.
             except InvalidInputError as error:
                 self._transaction.fail(error)
                 raise
-        return listed
+        stored_by_given = dict(zip(map(id, (*by_name, *by_id)), stored, strict=True))
+        return [stored_by_given[id(node)] for node in listed]
 
     async def label(self, node_id: str, labels: Mapping[str, str | None]) -> NodeT:
         """Atomically set some labels of a node, remove those whose value is None, and return the node.
@@ -286,8 +288,13 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
 
     def _build_criteria(self, filters: NodeFilters) -> Sequence[Criterion]:
         criteria = self._build_listing((), None, filters, is_paged=False).criteria if filters else ()
-        for name in (name for name, value in filters.items() if value in (None, "", {})):
-            raise InvalidInputError(f"{name} is None or empty, so it would match every node; omit it", field=name)
+        for name, value in filters.items():
+            if (
+                value is None
+                or (isinstance(value, str) and not value)
+                or (name == "selector" and not parse_selector(value))
+            ):
+                raise InvalidInputError(f"{name} is None or empty, so it would match every node; omit it", field=name)
         return criteria
 
     @reads

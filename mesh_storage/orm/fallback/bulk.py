@@ -19,6 +19,8 @@ from mesh_storage.orm.write_values import preparer_of
 
 IdentityKeys = set[Any]
 
+_UNLOADED = object()
+
 
 def delete(session: Session, model: ModelInfo[Any], key: Sequence[Any], *, cascade: bool, given: object) -> bool:
     """Delete the object with the given primary key, and return whether it existed.
@@ -29,7 +31,7 @@ def delete(session: Session, model: ModelInfo[Any], key: Sequence[Any], *, casca
         check_cascade(session, given)
     entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
     if entity is not None:
-        _delete_objects(session, [entity], cascade=cascade)
+        delete_objects(session, [entity], cascade=cascade)
     return entity is not None
 
 
@@ -42,7 +44,7 @@ def delete_many(session: Session, model: ModelInfo[Any], criteria: Sequence[Any]
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
     entities = [row[0] for row in _lock_rows(session, model, conditions)]
-    _delete_objects(session, entities, cascade=False)
+    delete_objects(session, entities, cascade=False)
     return len(entities)
 
 
@@ -93,7 +95,7 @@ def _has_one_table(model: ModelInfo[Any]) -> bool:
 
 
 def _execute(session: Session, model: ModelInfo[Any], statement: Any, written: IdentityKeys | None) -> int:
-    options = {"synchronize_session": False}
+    options = {"synchronize_session": "fetch" if session.identity_map else False}  # A private session has no objects.
     if written is None:
         result: Any = session.execute(statement, execution_options=options)
         return int(result.rowcount)
@@ -107,18 +109,27 @@ def _lock_rows(session: Session, model: ModelInfo[Any], conditions: Sequence[Any
     return list(session.execute(rows.options(*reading.options(model))).unique(lambda row: id(row[0])))
 
 
-def _delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) -> None:
+def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) -> None:
     """Delete objects through a session.
 
     ORM cascades run only if `cascade` is true or the model has delete listeners. Otherwise, the database's foreign keys
     decide what happens to related rows.
     """
+    emptied: list[tuple[dict[str, Any], str, object]] = []
     for entity in entities:
         mapper = sa.inspect(entity).mapper
         if not (cascade or events_of(mapper).before_delete or events_of(mapper).after_delete):
             for relationship in mapper.relationships:
                 cascades = relationship.direction is not MANYTOONE or relationship.cascade.delete
                 if cascades and not relationship.viewonly and relationship.lazy not in ("dynamic", "write_only"):
+                    emptied.append(
+                        (entity.__dict__, relationship.key, entity.__dict__.get(relationship.key, _UNLOADED))
+                    )
                     set_committed_value(entity, relationship.key, [] if relationship.uselist else None)
         session.delete(entity)
-    session.flush()
+    try:
+        session.flush()
+    finally:  # An object of `uow.session` outlives the call, and a rollback makes it persistent again.
+        for attributes, name, value in emptied:
+            if attributes.pop(name, _UNLOADED) is not _UNLOADED and value is not _UNLOADED:
+                attributes[name] = value

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from weakref import ref
 
 from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState, Session, make_transient
+from sqlalchemy.orm.attributes import set_committed_value
 
-from mesh_storage.adapters.sqlalchemy import events_of, originals_of, parents_of
+from mesh_storage.adapters.sqlalchemy import events_of, expunge_alone, originals_of, parents_of
 from mesh_storage.adapters.sqlalchemy.relationship_changes import RelationshipChange
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import UNDONE, Versioned
@@ -19,14 +21,14 @@ from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.fallback.duplicate_reads import DuplicateReads
 from mesh_storage.orm.fallback.moved_children import skip_moved_children
 from mesh_storage.orm.model_info import model_of
-from mesh_storage.orm.write_values import changed_relationships
+from mesh_storage.orm.related_objects import changed_relationships, find_nested_changes, list_related
 
 _ABSENT = object()
 _NEVER_LOADED = ("raise", "raise_on_sql", "noload", None)
 
 
 class LentObjects:
-    """The objects passed to a call, plus the related objects reachable through their modified relationships."""
+    """The objects passed to a call, plus the related objects whose relationships it writes."""
 
     def __init__(self, given: list[Any], shared_session: Session | None) -> None:
         """Take a snapshot of each object that is not in `shared_session`, the session of the unit of work.
@@ -39,9 +41,10 @@ class LentObjects:
         self.needs_shared_session = False
         """Whether any of the objects belongs to `uow.session`, which is then the only session that can flush that
         object."""
-        self.has_related = any(changed_relationships(inspect(entity).dict) for entity in given)
+        self._nested = find_nested_changes(inspect(entity).dict for entity in given)
+        self.has_related = bool(self._nested) or any(changed_relationships(inspect(entity).dict) for entity in given)
         """Whether the call writes a relationship."""
-        for entity in _with_related(given) if self.has_related else given:
+        for entity in _with_related([*given, *self._nested]) if self.has_related else given:
             owner = inspect(entity).session
             if owner is None:
                 self._attached.append(entity)
@@ -61,10 +64,12 @@ class LentObjects:
         """
         reachable = self._attached
         if self.has_related and skip_moved_children(session, entities, reachable):
-            reachable = [entity for entity in _with_related([*entities]) if inspect(entity).session is None]
+            reachable = [
+                entity for entity in _with_related([*entities, *self._nested]) if inspect(entity).session is None
+            ]
         duplicates = DuplicateReads(session, entities, reachable)
         with self._only_requested_changes():
-            representatives = duplicates.merge()
+            representatives = duplicates.merge(self._nested)
             # The save-update cascade must skip objects that were only eager-loaded.
             with _hidden(self._attached, _unchanged_relationships):
                 session.add_all(representatives)
@@ -76,10 +81,11 @@ class LentObjects:
     def take_back(self, session: Session) -> None:
         """Expunge the temporarily attached objects from a session that outlives the call."""
         for entity in self._attached:
-            # Temporarily remove the object's relationships, so that `expunge` does not cascade to related objects.
-            with _hidden([entity], lambda state: state.mapper.relationships.keys()):
-                if entity in session:
-                    session.expunge(entity)
+            expunge_alone(session, entity)
+
+    def list_new(self) -> list[Any]:
+        """Return the objects that were not stored before the call."""
+        return [entity for entity, snapshot in zip(self._attached, self._snapshots, strict=True) if snapshot.was_new]
 
     def restore(self) -> None:
         """Restore the objects to their state before the call, because a failed flush expires them."""
@@ -203,6 +209,61 @@ class _Snapshot:
         state.expired = False
         state.expired_attributes.clear()
         state.expired_attributes.update(self._expired - state.dict.keys())
+
+
+def attach(session: Session, undo_log: UndoLog, entity: Any) -> bool:
+    """Add a stored object and its related objects to a session until a rollback, and return whether that was possible.
+
+    It is impossible if the session or the related objects include another object for one of the rows.
+    """
+    state: InstanceState[Any] = inspect(entity)
+    if state.session is session:
+        return True
+    reached = state.mapper.cascade_iterator("save-update", state, halt_on=lambda other: other.session is session)
+    states = [*{state, *(related_state for _, _, related_state, _ in reached)}]
+    keys = [related.key for related in states if related.key is not None]
+    if len(set(keys)) < len(keys) or any(key in session.identity_map for key in keys):
+        return False
+    if any(related.session is not None for related in states):
+        return False
+    lend(undo_log, states)
+    session.add(entity)
+    return True
+
+
+def lend(undo_log: UndoLog, states: Iterable[InstanceState[Any]]) -> None:
+    """Make a rollback return these detached objects as they are now, before they join a session.
+
+    Otherwise, it would expire the caller's changes, or leave flushed ones looking stored, and a retry would skip them.
+    """
+    for state in states:
+        if state.detached:
+            attributes = state.dict
+            values = {name: attributes[name] for name in attributes.keys() & originals_of(state).keys()}
+            for relationship in state.mapper.relationships:
+                if (name := relationship.key) in attributes and relationship.lazy not in ("dynamic", "write_only"):
+                    values[name] = list_related(attributes, relationship) if relationship.uselist else attributes[name]
+            undo_log.before.append(
+                partial(_restore_lent, state, values, {**originals_of(state)}, {**parents_of(state)})
+            )
+
+
+def _restore_lent(
+    state: InstanceState[Any], values: dict[str, Any], originals: dict[str, Any], parents: dict[int, Any]
+) -> None:
+    if (entity := state.obj()) is None:
+        return
+    key = state.key
+    make_transient(entity)  # Unlike `expunge`, this does not cascade, and it also revives a deleted object.
+    state.key = key
+    for name in state.mapper.relationships.keys() - values.keys():
+        state.dict.pop(name, None)
+    for name, value in values.items():
+        set_committed_value(entity, name, value)
+    originals_of(state).update(originals)
+    parents_of(state).clear()
+    parents_of(state).update(parents)
+    state.modified = bool(originals_of(state))
 
 
 def _with_related(given: list[Any]) -> list[Any]:

@@ -58,13 +58,15 @@ class DuplicateReads:
                     self._representatives[state] = first
                     self._before[first] = first.obj(), dict(first.dict)
 
-    def merge(self) -> list[Any]:
+    def merge(self, nested: Iterable[Any]) -> list[Any]:
         """Move the changes of duplicates to their representatives, and return the objects to add to the session.
+
+        `nested` has the related objects with changes of their own, which no changed relationship may lead to.
 
         Raises:
             InvalidInputError: Two reads of one row have contradictory changes.
         """
-        roots = self._represent(self._given)
+        roots = self._represent([*self._given, *map(instance_state, nested)])
         if self._representatives:
             groups = self._group_changes()
             owners = self._find_new_owners(chain.from_iterable(groups.values()))

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from mesh_storage.orm.criteria_cache import Expressions
+from mesh_storage.orm.eager_loading import find_relationship
 from mesh_storage.orm.keyset import KeysetPosition, Listing
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 
@@ -81,24 +82,27 @@ class Reader(Generic[M]):
 
 def options(model: ModelInfo[Any], load: Sequence[Any] = ()) -> list[Any]:
     """Return the loader options for `load=`, which load all columns but only the requested relationships."""
-    relationships: list[orm.RelationshipProperty[Any]] = [
-        item for item in load if issubclass(type(item), orm.RelationshipProperty)
-    ]
-    given = [item for item in load if not issubclass(type(item), orm.RelationshipProperty)]
+    named = [item for item in load if find_relationship(item) is not None]
+    given = [item for item in load if find_relationship(item) is None]
     mapper = model.mapper
-    chosen = [*given, *map(_loader, relationships), *_subclass_columns(model)]
+    loaders = (_load_plain(item) if item is find_relationship(item) else _load(item) for item in named)
+    chosen = [*given, *loaders, *load_subclass_columns(model)]
     # Do not add the default loader options, which could conflict with the caller's options for the same attributes.
     if given:
         return [
             *chosen,
             *(orm.undefer(attribute.class_attribute) for attribute in mapper.column_attrs if attribute.deferred),
         ]
-    return [*chosen, *_defaults(model, *relationships)]
+    return [*chosen, *_defaults(model, *map(find_relationship, named))]
 
 
 def fetch_unique(result: Any) -> list[Any]:
     """Return one row for each object in the first column, which a joined eager load of a collection repeats."""
-    return list(map(tuple, result.unique(lambda row: id(row[0]))))
+    return list(map(tuple, result.unique(_identify)))
+
+
+def _identify(row: Sequence[Any]) -> int:
+    return id(row[0])
 
 
 def sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
@@ -107,9 +111,8 @@ def sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
     The fast path returns collections in primary key order too. Without sorting, a Session's order would depend on the
     query plan, which can change whenever the table is analyzed.
     """
-    relationships: list[Any] = [item for item in load if issubclass(type(item), orm.RelationshipProperty)]
-    for relationship in relationships:
-        if relationship.uselist and not relationship.order_by:
+    for relationship in map(find_relationship, load):
+        if relationship is not None and relationship.uselist and not relationship.order_by:
             for entity in entities:
                 loaded: dict[str, Any] = entity.__dict__
                 sort = getattr(loaded.get(relationship.key), "sort", None)  # Set and dict collections cannot be sorted.
@@ -122,15 +125,24 @@ def _primary_key(entity: Any) -> Any:
     return sa.inspect(entity).identity or ()
 
 
-@cache
-def _loader(relationship: orm.RelationshipProperty[Any]) -> Any:
+def start_loading(item: Any) -> Any:
+    """Return the loader option for a relationship, or for an attribute that narrows one."""
+    relationship: Any = find_relationship(item)
     # `selectinload` does not join the parent table for a scalar relationship. Use `immediateload` if the relationship
     # has an `order_by`, which may refer to the parent table.
     loader = orm.immediateload if relationship.order_by and not relationship.uselist else orm.selectinload
+    return loader(relationship.class_attribute if item is relationship else item)
+
+
+def _load(item: Any) -> Any:
+    relationship: Any = find_relationship(item)
     if relationship.entity.is_aliased_class:
-        return loader(relationship.class_attribute).undefer("*")
+        return start_loading(item).undefer("*")
     target = model_of(relationship.mapper.class_)
-    return loader(relationship.class_attribute).options(*_defaults(target), *_subclass_columns(target))
+    return start_loading(item).options(*_defaults(target), *load_subclass_columns(target))
+
+
+_load_plain = cache(_load)
 
 
 @cache
@@ -151,7 +163,7 @@ def _defaults(model: ModelInfo[Any], *requested: orm.RelationshipProperty[Any]) 
     ]
 
 
-def _subclass_columns(model: ModelInfo[Any]) -> list[Any]:
+def load_subclass_columns(model: ModelInfo[Any]) -> list[Any]:
     """Return the loader option that eagerly loads subclass columns, because a detached object cannot lazy-load them."""
     mapper = model.mapper
     if mapper.polymorphic_on is None:

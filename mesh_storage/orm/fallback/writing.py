@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from decimal import Decimal
-from enum import Enum
 from typing import Any
 
 import sqlalchemy as sa
@@ -17,13 +15,13 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage.adapters.sqlalchemy import events_of, originals_of
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
-from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.orm.bulk_refresh import reload_columns
 from mesh_storage.orm.column_codecs import is_sql, stored_type
 from mesh_storage.orm.column_defaults import Names
 from mesh_storage.orm.fallback.caller_objects import LentObjects
 from mesh_storage.orm.fallback.stored_rows import find_stored, skip_stored_links
 from mesh_storage.orm.model_info import ModelInfo, model_of
+from mesh_storage.orm.stale_relationships import find_links
 from mesh_storage.orm.write_values import WritePreparer, preparer_of
 from mesh_storage.postgres.statement import Parameters, Statement
 from mesh_storage.postgres.types import jsonb
@@ -195,42 +193,10 @@ class Writer:
         return replaced, deleted
 
     def _prepare_new(self, entity: Any) -> None:
-        model, preparer = _describe(entity)
-        state = sa.inspect(entity)
-        columns = preparer.columns
-        if state.persistent:
-            raise AlreadyExistsError(f"this {model.name} is already stored and in uow.session; use update or put")
-        if state.has_identity:  # A Session would not insert an object that already has an identity.
-            make_transient(entity)
-        attributes = state.dict
-        for name in columns.fixed & attributes.keys():
-            del attributes[name]
-        values = {name: value for name, value in attributes.items() if name in columns.writable and value is not None}
-        if columns.required and not (events_of(model.mapper).before_insert or events_of(self.session).before_flush):
-            # No listener is registered that could supply a missing required value during the flush. Treat each missing
-            # value as None, so that validation reports it now.
-            values = dict.fromkeys(columns.required) | values
-        self._check(entity, values, required=columns.required)
+        self.sent.append(prepare_new(self.session, entity))
 
     def _check(self, entity: Any, values: dict[str, Any], required: Collection[str] = ()) -> None:
-        """Validate values as the fast path does, and convert any value that psycopg would send differently."""
-        model, preparer = _describe(entity)
-        sent = preparer.encode(
-            {
-                name: value
-                for name, value in values.items()
-                if name in model.checked_columns
-                and not is_sql(value.__class__)
-                and (value is not None or name in required)
-            }
-        )
-        self.sent.append(sent)
-        for name, checked in sent.items():
-            value = values[name]
-            if isinstance(value, (Enum, StandIn)) and model.values[name].is_sent_unchanged:
-                values[name] = instance_dict(entity)[name] = checked
-            elif isinstance(value, float) and name in preparer.columns.ours:
-                values[name] = instance_dict(entity)[name] = Decimal(value)
+        self.sent.append(_describe(entity)[1].check_for_session(entity, values, required))
 
     def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
         """Adjust a stored object's pending changes so that they match `values` exactly."""
@@ -294,28 +260,55 @@ class Writer:
 
     def _flush(self, new: Sequence[Any] = (), existing: Sequence[Any] = ()) -> None:
         """Flush objects, and load the attributes that the database has set."""
-        entities = [*new, *existing]
-        if not entities:
-            return
-        self.lent.flush(self.session, entities)
-        incomplete: list[Any] = []
-        for number, entity in enumerate(entities):
-            is_new = number < len(new)
-            state = sa.inspect(entity)
-            for name in [name for name, value in state.dict.items() if is_sql(value.__class__)]:
-                # Expire the attribute, so that its stored value is loaded later. SQLAlchemy does this for most SQL
-                # expressions, but not for a plain bind parameter.
-                del state.dict[name]
-                state.expired_attributes.add(name)
-            missing = _missing_columns(state)
-            for name in missing - state.expired_attributes if is_new else ():
-                state.dict[name] = None
-            if (not is_new and missing) or not missing.isdisjoint(state.expired_attributes):
-                incomplete.append(entity)
-        if incomplete:
-            reload_columns(self.session, (entity for entity in incomplete if entity in self.session), _missing_columns)
-        for entity in entities:
-            model_of(entity.__class__).hide_unlisted(entity)
+        if new or existing:
+            self.lent.flush(self.session, [*new, *existing])
+            load_generated(self.session, new, existing)
+
+
+def prepare_new(session: Session, entity: Any) -> dict[str, Any]:
+    """Make an object one that a session inserts, validate its values, and return them encoded."""
+    model, preparer = _describe(entity)
+    state = sa.inspect(entity)
+    columns = preparer.columns
+    if state.persistent:
+        raise AlreadyExistsError(f"this {model.name} is already stored and in uow.session; use update or put")
+    if state.has_identity:  # A Session would not insert an object that already has an identity.
+        make_transient(entity)
+    attributes = state.dict
+    for name in columns.fixed & attributes.keys():
+        del attributes[name]
+    values = {name: value for name, value in attributes.items() if name in columns.writable and value is not None}
+    required = columns.required
+    if required and not (events_of(model.mapper).before_insert or events_of(session).before_flush):
+        # No listener is registered that could supply a missing required value during the flush. Treat each missing
+        # value as None, so that validation reports it now. A related object supplies its foreign key.
+        parents = (known for known in model.mapper.relationships if attributes.get(known.key) is not None)
+        supplied = {link.own_name for relationship in parents for link in find_links(relationship)}
+        values = dict.fromkeys(required - supplied) | values
+    return preparer.check_for_session(entity, values, required)
+
+
+def load_generated(session: Session, new: Sequence[Any], existing: Sequence[Any]) -> None:
+    """Load the attributes that the database has set during a flush."""
+    entities = [*new, *existing]
+    incomplete: list[Any] = []
+    for number, entity in enumerate(entities):
+        is_new = number < len(new)
+        state = sa.inspect(entity)
+        for name in [name for name, value in state.dict.items() if is_sql(value.__class__)]:
+            # Expire the attribute, so that its stored value is loaded later. SQLAlchemy does this for most SQL
+            # expressions, but not for a plain bind parameter.
+            del state.dict[name]
+            state.expired_attributes.add(name)
+        missing = _missing_columns(state)
+        for name in missing - state.expired_attributes if is_new else ():
+            state.dict[name] = None
+        if (not is_new and missing) or not missing.isdisjoint(state.expired_attributes):
+            incomplete.append(entity)
+    if incomplete:
+        reload_columns(session, (entity for entity in incomplete if entity in session), _missing_columns)
+    for entity in entities:
+        model_of(entity.__class__).hide_unlisted(entity)
 
 
 def _describe(entity: Any) -> tuple[ModelInfo[Any], WritePreparer[Any]]:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from mesh_storage.util import clock
-from mesh_storage.util.call_sites import find_call_site
+from mesh_storage.util.call_sites import find_call_site, find_definition
 
 logger = logging.getLogger("mesh_storage")
 
@@ -30,7 +30,7 @@ class SlowLog:
         A unit of work creates each repository on first use, so listing them needs no extra tracking. Call counts are
         available only when telemetry is enabled.
         """
-        location = _definition(handler) or find_call_site()
+        location = find_definition(handler) or find_call_site()
         used = [name.removeprefix("_") for name in vars(uow) if name not in ("_transaction", "_telemetry", "_models")]
         used += [model.__name__ for model in vars(uow).get("_models", ())]
         method = getattr(call, "method", None)
@@ -67,8 +67,3 @@ class SlowLog:
 
 def _format_counts(calls: Mapping[str, int]) -> list[str]:
     return [name if number == 1 else f"{name} ({number} times)" for name, number in calls.items()]
-
-
-def _definition(handler: object) -> str | None:
-    code = getattr(handler, "__code__", None)
-    return None if code is None else f"{code.co_filename}:{code.co_firstlineno}"

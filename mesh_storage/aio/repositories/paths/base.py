@@ -21,7 +21,7 @@ class AsyncPath(ABC, Generic[M]):
     __slots__ = ("_model", "_transaction")
 
     is_direct = False
-    """Whether the path bypasses SQLAlchemy's Session, so that a repository may also execute SQL of its own."""
+    """Whether the path bypasses SQLAlchemy's Session, so that a repository may also execute custom SQL."""
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
         self._transaction = transaction

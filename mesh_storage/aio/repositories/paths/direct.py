@@ -77,9 +77,14 @@ class AsyncDirectPath(AsyncPath[M]):
         model = self._model
         query = model.find_locked(for_update) if for_update else model.find
         rows = await self._transaction.fetch_all(*query.bound(parameters))
-        if rows and load:
+        if not rows:
+            return None
+        if load:
             return (await self._load_objects(rows, load))[0]
-        return model.one(rows[0]) if rows else None
+        entity = model.one(rows[0])
+        if (watcher := self._transaction.watcher) is not None:
+            watcher.watch((entity,), model.has_eager_state)
+        return entity
 
     async def select(
         self,
@@ -107,7 +112,12 @@ class AsyncDirectPath(AsyncPath[M]):
         self, listing: Listing[M], load: Sequence[Any], place: KeysetPosition | None, size: int, wanted: int
     ) -> tuple[Sequence[Row], Iterable[M]]:
         rows = await self._transaction.fetch_all(*listing.page(place, size))
-        return rows, await self._load_objects(rows[:wanted], load) if load else self._model.load(rows[:wanted])
+        if load or wanted < size:  # A page is returned whole, whereas a stream builds each object when it is needed.
+            return rows, await self._load_objects(rows[:wanted], load)
+        entities = self._model.load(rows)
+        if (watcher := self._transaction.watcher) is not None:
+            entities = watcher.link_streamed(entities, self._model.model, has_states=self._model.has_eager_state)
+        return rows, entities
 
     async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:
         query = self._model.matching("count", criteria) if build_query is None else build_query()
@@ -184,10 +194,15 @@ class AsyncDirectPath(AsyncPath[M]):
 
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any]) -> list[M]:
         entities = [*self._model.load(rows)]
+        watcher = self._transaction.watcher
+        if watcher is not None:
+            watcher.watch(entities, self._model.has_eager_state)
         for relationship in load if entities else ():
             loader = Related(self._model, relationship)
             query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
-            loader.give(entities, await self._transaction.fetch_all(*query))
+            related = loader.give(entities, await self._transaction.fetch_all(*query))
+            if watcher is not None:
+                watcher.watch(related)
         return entities
 
     async def _add(self, entities: list[M]) -> list[M]:

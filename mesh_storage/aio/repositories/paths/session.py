@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from sqlalchemy import BigInteger, literal
+from sqlalchemy.orm import Session
 
 from mesh_storage.aio.postgres.private_session import (
     ALL_ROWS,
@@ -130,10 +131,13 @@ class AsyncSessionPath(AsyncPath[M]):
         for_update: ForUpdate = False,
         rows: Parameters = ALL_ROWS,
     ) -> T:
-        model = self._model
-        return await read_in_session(
-            self._transaction, model, lambda session: work(Reader(session, model, load, for_update)), rows=rows
-        )
+        def read(session: Session) -> T:
+            result = work(Reader(session, self._model, load, for_update))
+            if (watcher := self._transaction.watcher) is not None:
+                watcher.watch(session.identity_map.values())
+            return result
+
+        return await read_in_session(self._transaction, self._model, read, rows=rows)
 
     async def _write(self, entities: list[M], work: Callable[[Writer], None], *, are_added: bool = False) -> None:
         try:
