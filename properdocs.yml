@@ -34,6 +34,7 @@ nav:
       - Meshes and nodes:
           - meshes.md
           - transactions.md
+          - change-tracking.md
           - queries.md
           - labels.md
           - heartbeats.md
@@ -51,6 +52,7 @@ nav:
           - recipes.md
           - tenants.md
           - asyncio.md
+          - fastapi.md
           - testing.md
           - listeners.md
   - How to operate:
