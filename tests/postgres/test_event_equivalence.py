@@ -79,6 +79,10 @@ def several_transactions(side, _raw):
             side.write(unit)
             side.write(unit)
             end()
+
+
+def empty_block(side, _raw):
+    """Without a `checkout` listener, this takes no connection, unlike `Engine.connect`."""
     with side.begin():
         pass
 
@@ -175,6 +179,7 @@ def compare(open_storage, mesh_storage_url, raw):
     [
         direct_calls,
         several_transactions,
+        empty_block,
         savepoints,
         failed_statement,
         rejected_checkout,
