@@ -29,7 +29,7 @@ DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace", "_NSGetEnviron
 """The names that Python, macOS and pydantic-settings document despite their underscore."""
 DOCUMENTED_OVERRIDES = {"_build", "_create"}
 """The extension points of factory_boy."""
-SHARED = {"_executor", "_models", "_transaction"}
+SHARED = {"_executor", "_models", "_transaction", "_watcher"}
 """The library's own private attributes that another of its modules reads."""
 _LOOKUPS = {"attrgetter", "delattr", "get", "getattr", "hasattr", "methodcaller", "pop", "setattr", "setdefault"}
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
