@@ -51,6 +51,13 @@ _HIDDEN = f"""
         ORDER BY 1
     )
 """  # noqa: S608 - no user input
+# The predefined roles, such as pg_monitor, have the object IDs below 16384.
+_NODES_HAVE_POLICY = """
+    EXISTS (
+        SELECT FROM pg_policy, unnest(polroles) AS role
+        WHERE polrelid = to_regclass('nodes') AND polpermissive AND (role = 0 OR role >= 16384)
+    )
+"""
 FACTS = Statement(
     f"""
     SELECT pg_is_in_recovery() OR current_setting('default_transaction_read_only') = 'on',
@@ -62,14 +69,15 @@ FACTS = Statement(
         {BROKEN},
         {_CHANGED},
         {_HIDDEN},
-        {RECOVERED}
+        {RECOVERED},
+        {_NODES_HAVE_POLICY}
     """,  # noqa: S608 - no user input
 )
 """Query for the server's status.
 
 The query returns whether the server is read-only, whether Citus is installed and whether API roles may exist. It also
-returns the values for the `Health` fields `transactions_left`, `broken`, `changed_collations`, `hidden_tables` and
-`recovered`.
+returns the values for the `Health` fields `transactions_left`, `broken`, `changed_collations`, `hidden_tables`,
+`recovered` and `nodes_have_policy`.
 """
 EXPOSED = Statement(api_roles.EXPOSED)
 """Query for the `Health` fields `exposed_tables` and `exposed_to`."""
@@ -178,6 +186,8 @@ class Health:
     """The reasons why calls use the Citus coordinator although `citus_direct` is set. They do not affect `ok`."""
     unmoved_results: bool = False
     """Whether a distributed database still stores its results on the coordinator. It does not affect `ok`."""
+    nodes_have_policy: bool = False
+    """Whether a row-level security policy on `nodes` admits any of the application's roles, such as a tenant's."""
 
     @property
     def advice(self) -> tuple[str, ...]:  # noqa: C901 - one branch for each finding
@@ -239,16 +249,21 @@ class Health:
         return tuple(advice)
 
     @property
+    def _has_closed_nodes(self) -> bool:
+        return "nodes" in self.hidden_tables and not self.nodes_have_policy
+
+    @property
     def ok(self) -> bool:
         """Whether the database is connected and writable, its schema is compatible, and this role can read its tables.
 
-        In addition, `broken`, `changed_collations`, `hidden_tables` and `silent_workers` must be empty.
+        In addition, `broken`, `changed_collations` and `silent_workers` must be empty, and `nodes` must not be hidden
+        for lack of any policy.
 
         Write privileges are not required, because the role may be read-only. See `missing_privileges`.
         """
         readable = not any(privilege.startswith("SELECT") for privilege in self.missing_privileges)
         fits = schema.fits(self.revision, self.oldest_release) and not self.silent_workers
-        intact = not self.broken and not self.changed_collations and not self.hidden_tables
+        intact = not self.broken and not self.changed_collations and not self._has_closed_nodes
         return self.connected and self.writable and fits and readable and intact
 
 

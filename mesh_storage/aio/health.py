@@ -42,7 +42,8 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
         async with await pool.acquire(options) as transaction:
             started = time.perf_counter()
             (row,) = await transaction.fetch_all(health.FACTS)
-            is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations, hidden, recovered = row
+            is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations, hidden, *rest = row
+            recovered, nodes_have_policy = rest
             facts = replace(
                 facts,
                 connected=True,
@@ -52,6 +53,7 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                 changed_collations=tuple(collations),
                 hidden_tables=tuple(hidden),
                 recovered=recovered,
+                nodes_have_policy=nodes_have_policy,
             )
             try:
                 if with_position:

@@ -108,7 +108,7 @@ def _health(options: argparse.Namespace, server: Server) -> Answer:
         schema.check(health.revision, health.oldest_release)
         if health.silent_workers:
             raise UnavailableError(f"Citus workers are not responding: {', '.join(health.silent_workers)}")
-        if health.broken or health.changed_collations or health.hidden_tables:
+        if health.broken or health.changed_collations or (health.hidden_tables and not health.ok):
             raise ConfigurationError("; ".join(health.advice))
         if not health.ok:
             raise ConfigurationError(missing_text)

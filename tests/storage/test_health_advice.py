@@ -2,7 +2,8 @@
 
 import pytest
 
-from mesh_storage import ConfigurationError, MeshStorage, schema
+from mesh_storage import ConfigurationError, MeshStorage, Node, schema
+from mesh_storage.cli import main
 from tests.support import roles
 from tests.support.postgres_servers import execute, new_replication
 
@@ -22,6 +23,33 @@ def test_table_is_hidden_until_a_policy_admits_the_role(mesh_storage_url, raw, s
         assert "CREATE POLICY" in health.advice[0]
         raw.execute(f"CREATE POLICY service ON nodes TO {roles.NAME} USING (true)")
         assert storage.health().ok
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "ALTER TABLE mesh_runtime_config ENABLE ROW LEVEL SECURITY",
+        "ALTER TABLE nodes ENABLE ROW LEVEL SECURITY; CREATE POLICY tenant ON nodes TO {tenant} USING (true)",
+    ],
+)
+def test_table_that_is_closed_on_purpose_gets_only_advice(mesh_storage_url, raw, service, statement):
+    tenant = f"tenant_{raw.info.dbname}"
+    raw.execute(f"CREATE ROLE {tenant}")
+    try:
+        raw.execute(statement.format(tenant=tenant))
+        with MeshStorage.open(service.url(mesh_storage_url)) as storage:
+            health = storage.health()
+        assert (health.ok, len(health.hidden_tables), len(health.advice)) == (True, 1, 1)
+        assert main(["health", "--url", service.url(mesh_storage_url)]) == 0
+    finally:
+        raw.execute(f"DROP POLICY IF EXISTS tenant ON nodes; DROP ROLE {tenant}")
+
+
+def test_deleting_a_node_needs_no_privilege_on_the_queue(mesh_storage, mesh_storage_url, raw, service):
+    mesh_storage.nodes.add(Node(name="gw", ip_address="::1"))
+    raw.execute(f"REVOKE ALL ON mesh_deliveries FROM {roles.NAME}")
+    assert main(["nodes", "delete", "gw", "--yes", "--url", service.url(mesh_storage_url)]) == 0
+    assert mesh_storage.nodes.count() == 0
 
 
 @pytest.mark.slow

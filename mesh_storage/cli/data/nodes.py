@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from typing import Any
 
+from psycopg.errors import InsufficientPrivilege
 from sqlalchemy import or_
 
-from mesh_storage import InvalidInputError, MeshStorage, Node, NodeState
+from mesh_storage import InvalidInputError, MeshStorage, MeshStorageError, Node, NodeState
 from mesh_storage.cli.data import queue, routes
 from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, iterate_pages, listing, table, warn
 from mesh_storage.cli.data.editing import (
@@ -164,20 +165,33 @@ def _label(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     return Exit.OK, fields, f"labels of node {node.name!r}: {labels or 'none'}"
 
 
+_RUNTIME_DATA: dict[str, Callable[[MeshStorage, list[str]], int]] = {
+    "state": lambda storage, keys: len(storage.node_states.get_many(keys)),
+    "routing entry": lambda storage, keys: len(storage.routing_table.get_many(keys)),
+    "delivery": lambda storage, keys: sum(
+        backlog.due + backlog.leased + backlog.delayed + backlog.waiting + backlog.dead
+        for backlog in map(storage.messages.backlog, keys)
+    ),
+}
+
+
+def _count_permitted(storage: MeshStorage, keys: list[str], count: Callable[[MeshStorage, list[str]], int]) -> int:
+    """Count a node's runtime rows, or return 0 if the role may not read them. Deleting the node does not need them."""
+    try:
+        return count(storage, keys)
+    except MeshStorageError as error:
+        if error.sqlstate != InsufficientPrivilege.sqlstate:
+            raise
+        return 0
+
+
 def _survey(options: argparse.Namespace, storage: MeshStorage) -> tuple[Node, int, str, str]:
     """Return a node, its number of routes, a description of both, and a description of its runtime data."""
     with storage.begin(read_only=True) as uow:
         node = node_named(uow, options.name, options.mesh)
         count = uow.routes.count(routes.touching(node))
         keys = [node.id] if uow.nodes.count(Node.name == node.name) > 1 else [node.id, node.name]
-        backlogs = map(uow.messages.backlog, keys)
-        found = {
-            "state": len(uow.node_states.get_many(keys)),
-            "routing entry": len(uow.routing_table.get_many(keys)),
-            "delivery": sum(
-                backlog.due + backlog.leased + backlog.delayed + backlog.waiting + backlog.dead for backlog in backlogs
-            ),
-        }
+    found = {noun: _count_permitted(storage, keys, count_rows) for noun, count_rows in _RUNTIME_DATA.items()}
     place = "" if node.mesh is None else f" {_in_mesh(node.mesh.name)}"
     runtime = ", ".join(counted(number, noun) for noun, number in found.items() if number)
     return node, count, f"node {node.name!r}{place} with {counted(count, 'route')}", runtime
