@@ -6,10 +6,25 @@ import re
 from typing import Annotated, Any, Literal, get_args
 from unicodedata import category
 
-from pydantic import Field, SecretStr, ValidationError, ValidationInfo, ValidatorFunctionWrapHandler, field_validator
+from pydantic import (
+    AliasChoices,
+    Field,
+    SecretStr,
+    ValidationError,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+)
+from pydantic.fields import FieldInfo
 from pydantic.json_schema import WithJsonSchema
 from pydantic_core import PydanticCustomError
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
+from pydantic_settings import (
+    BaseSettings,
+    DotEnvSettingsSource,
+    EnvSettingsSource,
+    PydanticBaseSettingsSource,
+    SettingsConfigDict,
+)
 
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.settings import env_vars
@@ -34,6 +49,26 @@ _NOT_IN_JSON = WithJsonSchema({"type": "null"})
 """The JSON schema of a function. Without it, `Settings.model_json_schema()` would fail."""
 
 
+def _list_names(field: FieldInfo) -> list[str]:
+    alias = field.validation_alias
+    return [name for name in (alias.choices if isinstance(alias, AliasChoices) else [alias]) if isinstance(name, str)]
+
+
+def _list_aliases(model: type[BaseSettings]) -> set[str]:
+    return {name for field in model.model_fields.values() for name in _list_names(field)}
+
+
+def _use_aliases(model: type[BaseSettings], values: dict[str, Any]) -> dict[str, Any]:
+    """Put each value under the first alias of its field. Pydantic would ignore the field's name. Later values win."""
+    first = {
+        name: aliases[0]
+        for own, field in model.model_fields.items()
+        if (aliases := _list_names(field))
+        for name in (own, *aliases)
+    }
+    return {first.get(name, name): value for name, value in values.items()}
+
+
 class _Checked(BaseSettings):
     """Base class that reports all validation errors as one `ConfigurationError` naming the invalid settings.
 
@@ -42,14 +77,21 @@ class _Checked(BaseSettings):
     """
 
     def __init__(self, **values: Any) -> None:
-        known = set(type(self).model_fields)
-        problem = env_vars.unknown(values, known)
+        model = type(self)
+        aliases = _list_aliases(model)
+        known = set(model.model_fields)
+        problem = env_vars.unknown(values, known | aliases)
         if problem is None:
-            prefix = values.get("_env_prefix", ENV_PREFIX).upper()
-            files = values.pop("_env_file", type(self).model_config.get("env_file"))
+            prefix = values.get("_env_prefix", model.model_config.get("env_prefix", ENV_PREFIX)).upper()
+            files = values.pop("_env_file", model.model_config.get("env_file"))
             try:
-                merged: dict[str, Any] = {**env_vars.read(known, prefix, files), **values}
-                super().__init__(**merged, _env_file=None)
+                merged: dict[str, Any] = env_vars.read(known, prefix, files)
+                if aliases:
+                    found = DotEnvSettingsSource(model, env_file=files)() | EnvSettingsSource(model)()
+                    merged |= {name: value for name, value in found.items() if name in aliases and value}
+                    values = _use_aliases(model, values)
+                    merged = _use_aliases(model, merged)
+                super().__init__(**merged | values, _env_file=None)
             except ConfigurationError as error:
                 problem = str(error)
             except ValidationError as error:
@@ -61,7 +103,7 @@ class _Checked(BaseSettings):
         if problem is not None:
             # Raise outside the exception handler, and clear the local variables first, because the values contain
             # passwords.
-            values = merged = {}
+            values = merged = found = {}
             raise ConfigurationError(problem)
 
 

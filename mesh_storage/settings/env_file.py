@@ -7,13 +7,9 @@ error reports the line number.
 from __future__ import annotations
 
 import codecs
-import io
 import os
 import re
-from collections.abc import Mapping
 from pathlib import Path
-
-from dotenv import dotenv_values
 
 from mesh_storage.adapters.dotenv import parse_line
 from mesh_storage.errors import ConfigurationError
@@ -22,7 +18,8 @@ _ENCODINGS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codec
 """Maps byte order marks, which Windows editors and shells write at the start of a file, to encodings."""
 _LINE_END = re.compile(r"\r\n|\r|\n")
 _NAME = re.compile(r"[\w.-]+", re.ASCII)
-_REFERENCE = re.compile(r"\$\{([^}:]*)(:-[^}]*)?\}")
+_REFERENCE = re.compile(r"\$\{([^}:]*)(?::-((?:[^}$]|\$(?!\{)|\$\{[^{}]*\})*))?\}")
+"""Matches `${NAME}` and `${NAME:-default}`. The default may contain further references."""
 _SHELL_SYNTAX = re.compile(r"\\\$|\$\([^)]*\)|\$\{[^}:]*:[^}-]|\$([A-Za-z_]\w*)")
 """Matches syntax that only a shell interprets correctly.
 
@@ -70,7 +67,8 @@ def _text(content: bytes) -> str:
 
 def _lines(text: str, prefix: str) -> dict[str, str]:
     variables: dict[str, str] = {}
-    for number, line in enumerate(_LINE_END.split(text), 1):
+    lines = _LINE_END.split(text)
+    for number, line in enumerate(lines, 1):
         if prefix not in line.upper() or line.lstrip().startswith("#"):
             continue
         # Parse one line at a time, so that an unclosed quote cannot swallow the following lines.
@@ -84,11 +82,11 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
             if name.upper() not in variables and name not in os.environ:
                 raise _UnreadableError(f"line {number} is not NAME=VALUE: it gives no value")
             continue
-        quote = line.partition("=")[2].lstrip()[:1]
+        quote = _get_quote(line)
         if quote not in ("'", '"') and re.search(rf"\s{prefix}", value, re.IGNORECASE):
             raise _UnreadableError(f"line {number} mentions two settings; put each setting on a separate line")
         if "$" in value and quote != "'":
-            value = _expand(name, value, text, number)
+            value = _expand(value, lines[: number - 1])
         if _CONTROL.search(value):
             raise _UnreadableError(
                 f"line {number} has a control character or a backslash escape for one; put the value in single quotes"
@@ -97,20 +95,35 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
     return variables
 
 
-def _expand(name: str, value: str, text: str, number: int) -> str:
-    """Expand the `${NAME}` references in a value, as a shell would."""
-    file_values = dotenv_values(stream=io.StringIO(text))
-    known: Mapping[str, str | None] = {**os.environ, **file_values}
-    if any(not match[1] or known.get(match[1]) for match in _SHELL_SYNTAX.finditer(value)):
+def _get_quote(line: str) -> str:
+    return line.partition("=")[2].lstrip()[:1]
+
+
+def _expand(value: str, earlier: list[str]) -> str:
+    """Expand the `${NAME}` references in the value of the line that follows the `earlier` lines, as a shell would."""
+    line = f"line {len(earlier) + 1}"
+    has_deep_nesting = "${" in _REFERENCE.sub("", value) and _REFERENCE.search(value)
+    if has_deep_nesting or any(not match[1] or _look_up(match[1], earlier) for match in _SHELL_SYNTAX.finditer(value)):
         raise _UnreadableError(
-            f"line {number} has a dollar sign in a form that only a shell can expand; write ${{NAME}} for a variable, "
+            f"{line} has a dollar sign in a form that only a shell can expand; write ${{NAME}} for a variable, "
             "or put the value in single quotes to use it literally"
         )
-    if not _REFERENCE.search(value):
-        return value
-    expanded = file_values.get(name)
-    if expanded is None or any(not default and not known.get(other) for other, default in _REFERENCE.findall(value)):
-        raise _UnreadableError(
-            f"line {number} has a ${{...}} that names no variable; put the value in single quotes to use it literally"
-        )
-    return expanded
+
+    def replace(reference: re.Match[str]) -> str:
+        found = _look_up(reference[1], earlier)
+        if not found and reference[2] is None:
+            raise _UnreadableError(
+                f"{line} has a ${{...}} that names no variable; put the value in single quotes to use it literally"
+            )
+        return found or _expand(reference[2], earlier)
+
+    return _REFERENCE.sub(replace, value)
+
+
+def _look_up(name: str, lines: list[str]) -> str | None:
+    """Return the value that a variable has after these lines."""
+    for index in reversed(range(len(lines))):
+        assigned, value = parse_line(lines[index]) if name in lines[index] else (None, None)
+        if assigned == name and value is not None:
+            return value if _get_quote(lines[index]) == "'" else _expand(value, lines[:index])
+    return os.environ.get(name)

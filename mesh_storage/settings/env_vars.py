@@ -46,7 +46,7 @@ def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str |
         if value.strip() and not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
     }
     unknown_names = sorted(name for name in prefixed if _is_unknown(name, known))
-    if unknown_names:
+    if unknown_names and prefix:
         _warn(tuple(unknown_names), frozenset(known), prefix)
     return {name.lower(): value for name, value in prefixed.items() if name.lower() in known}
 

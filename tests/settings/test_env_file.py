@@ -142,3 +142,17 @@ def test_env_file_that_cannot_be_opened_is_reported() -> None:
     Path(".env").symlink_to(".env")  # Unlike missing permissions, a loop also stops root.
     with pytest.raises(ConfigurationError, match="cannot read the file"):
         Settings()
+
+
+@pytest.mark.parametrize(
+    ("lines", "database"),
+    [
+        ("FLEET_A=\nMESH_STORAGE_DATABASE=${FLEET_A:-fleet}", "fleet"),
+        ("FLEET_B=fleet\nMESH_STORAGE_DATABASE=${FLEET_A:-${FLEET_B}}", "fleet"),
+        ("FLEET_A='a${b}c'\nMESH_STORAGE_DATABASE=${FLEET_A}", "a${b}c"),
+        ("FLEET_A=a\nFLEET_A=${FLEET_A}b\nMESH_STORAGE_DATABASE=${FLEET_A}c\nFLEET_A=later", "abc"),
+    ],
+)
+def test_references_are_expanded_as_in_a_shell(tmp_path, lines, database):
+    (tmp_path / "shell.env").write_text(lines)
+    assert Settings(_env_file=tmp_path / "shell.env").database == database
