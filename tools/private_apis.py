@@ -27,7 +27,7 @@ UNDOCUMENTED = {
 """The attributes that are recognized by their name alone, by adapter."""
 DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace", "_NSGetEnviron", "_env_file", "_env_prefix"}
 """The names that Python, macOS and pydantic-settings document despite their underscore."""
-DOCUMENTED_OVERRIDES = {"_build", "_create"}
+DOCUMENTED_OVERRIDES = {"_after_postgeneration", "_build", "_create"}
 """The extension points of factory_boy."""
 SHARED = {"_executor", "_models", "_transaction", "_watcher"}
 """The library's own private attributes that another of its modules reads."""

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
 import factory
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE
+from sqlalchemy.orm.attributes import set_committed_value
 
+from mesh_storage.adapters.sqlalchemy import await_only, greenlet_spawn, originals_of
 from mesh_storage.models import (
     ConfigEntry,
     LogEntry,
@@ -20,11 +26,10 @@ from mesh_storage.models import (
     StateEntry,
 )
 from mesh_storage.models.base import new_id
+from mesh_storage.orm.stale_relationships import find_links
 from mesh_storage.sync.unit_of_work import UnitOfWork
 
 if TYPE_CHECKING:  # `mesh_storage.aio` requires the optional `async` extra.
-    from typing_extensions import TypeIs
-
     from mesh_storage.aio import AsyncUnitOfWork
 
 M = TypeVar("M")
@@ -33,50 +38,55 @@ Steps: TypeAlias = Generator[Any, Any, Any]
 """A generator that yields sync or async repository calls and receives the result of each call."""
 
 
+_unit: ContextVar[Any] = ContextVar("unit", default=None)
+"""The unit of work of the running `create`, which its sub-factories and hooks use too."""
+
+
 class AggregateFactory(factory.Factory[M]):
     """Base class for model factories. `build()` returns an object in memory, and `create(uow=uow)` also stores it.
 
-    With an `AsyncUnitOfWork`, `create` and `create_batch` must be awaited.
+    A subclass needs only `Meta.model`. Sub-factories, related factories and hooks use the same unit of work. With an
+    `AsyncUnitOfWork`, `create` and `create_batch` must be awaited, and hooks may be coroutine functions.
     """
 
     @overload
     @classmethod
-    def create(cls, *, uow: UnitOfWork, **attributes: Any) -> M: ...
+    def create(cls, *, uow: UnitOfWork | None = None, **attributes: Any) -> M: ...
     @overload
     @classmethod
     def create(cls, *, uow: AsyncUnitOfWork, **attributes: Any) -> Coroutine[Any, Any, M]: ...
     @classmethod
-    def create(cls, *, uow: UnitOfWork | AsyncUnitOfWork, **attributes: Any) -> M | Coroutine[Any, Any, M]:
-        """Build an object and store it through the unit of work."""
-        stored: M | Coroutine[Any, Any, M] = super().create(uow=uow, **attributes)
+    def create(cls, *, uow: Any = None, **attributes: Any) -> M | Coroutine[Any, Any, M]:
+        """Build an object and store it through the unit of work. A synchronous hook may omit `uow`."""
+        stored: M | Coroutine[Any, Any, M] = _run_in(uow, partial(super().create, **attributes))
         return stored
 
     @overload
     @classmethod
-    def create_batch(cls, size: int, *, uow: UnitOfWork, **attributes: Any) -> list[M]: ...
+    def create_batch(cls, size: int, *, uow: UnitOfWork | None = None, **attributes: Any) -> list[M]: ...
     @overload
     @classmethod
     def create_batch(cls, size: int, *, uow: AsyncUnitOfWork, **attributes: Any) -> Coroutine[Any, Any, list[M]]: ...
     @classmethod
-    def create_batch(
-        cls, size: int, *, uow: UnitOfWork | AsyncUnitOfWork, **attributes: Any
-    ) -> list[M] | Coroutine[Any, Any, list[M]]:
+    def create_batch(cls, size: int, *, uow: Any = None, **attributes: Any) -> list[M] | Coroutine[Any, Any, list[M]]:
         """Build `size` objects and store them through the unit of work."""
-        if _is_async(uow):
-            return cls._create_sequentially(size, uow, attributes)
-        return [cls.create(uow=uow, **attributes) for _ in range(size)]
 
-    @classmethod
-    async def _create_sequentially(cls, size: int, uow: AsyncUnitOfWork, attributes: dict[str, Any]) -> list[M]:
-        return [await cls.create(uow=uow, **attributes) for _ in range(size)]
+        def create_all(uow: Any) -> list[M]:
+            return [_wait(cls.create(uow=uow, **attributes)) for _ in range(size)]
 
-    @classmethod
-    def _create(
-        cls, model_class: type[M], *args: Any, uow: UnitOfWork | AsyncUnitOfWork, **kwargs: Any
-    ) -> M | Coroutine[Any, Any, M]:
-        steps = cls.store(uow, model_class(*args, **kwargs))
-        stored: M | Coroutine[Any, Any, M] = _run_steps_async(steps) if _is_async(uow) else _run_steps(steps)
+        stored: list[M] | Coroutine[Any, Any, list[M]] = _run_in(uow, create_all)
         return stored
+
+    @classmethod
+    def _create(cls, model_class: type[M], *args: Any, uow: Any = None, **kwargs: Any) -> M:
+        steps = cls.store(uow or _get_unit(), model_class(*args, **kwargs))
+        result: Any = None
+        try:
+            while True:
+                result = _wait(steps.send(result))
+        except StopIteration as end:
+            stored: M = end.value
+            return stored
 
     @classmethod
     def _build(cls, model_class: type[M], *args: Any, uow: object = None, **kwargs: Any) -> M:
@@ -84,31 +94,60 @@ class AggregateFactory(factory.Factory[M]):
         return model_class(*args, **kwargs)
 
     @classmethod
+    def _after_postgeneration(cls, instance: Any, create: bool, results: dict[str, Any] | None = None) -> None:  # noqa: FBT001 - factory_boy's signature
+        """Finish the asynchronous hooks, and store the changes that the hooks have made."""
+        if create and results:
+            for result in results.values():
+                _wait(result)
+            has_repository = inspect.getattr_static(cls, "store") is vars(AggregateFactory)["store"]
+            if (has_repository or isinstance(instance, Route)) and sa.inspect(instance).modified:
+                _wait(_get_unit().repository(type(instance)).update(instance))
+
+    @classmethod
     def store(cls, uow: Any, entity: M) -> Steps:
-        """Store an object through its repository. Subclasses implement this as a generator of repository calls."""
-        raise NotImplementedError
+        """Add an object to its model's repository. An override is a generator that yields its repository calls."""
+        parents = _replace_parents(entity) if isinstance(entity, (Node, Route)) else {}
+        stored = yield uow.repository(type(entity)).add(entity)
+        for name, parent in parents.items():
+            set_committed_value(stored, name, parent)
+        return stored
 
 
-def _is_async(uow: UnitOfWork | AsyncUnitOfWork) -> TypeIs[AsyncUnitOfWork]:
-    return inspect.iscoroutinefunction(uow.commit)
+def _replace_parents(entity: Node | Route) -> dict[str, Any]:
+    """Replace stored parents by their keys and return them. Without tracking, `add` rejects a node's relationships."""
+    parents: dict[str, Any] = {}
+    for relationship in entity.__mapper__.relationships:
+        parent: Any = entity.__dict__.get(relationship.key)
+        if parent is not None and relationship.direction is MANYTOONE and sa.inspect(parent).has_identity:
+            parents[relationship.key] = parent
+            delattr(entity, relationship.key)
+            originals_of(sa.inspect(entity)).pop(relationship.key, None)
+            for link in find_links(relationship):
+                setattr(entity, link.own_name, getattr(parent, link.related_name))
+    return parents
 
 
-def _run_steps(steps: Steps) -> Any:
-    result = None
-    try:
-        while True:
-            result = steps.send(result)
-    except StopIteration as end:
-        return end.value
+def _get_unit() -> Any:
+    if (uow := _unit.get()) is None:
+        raise TypeError("create() needs the keyword argument uow; use build() for an object that is not stored")
+    return uow
 
 
-async def _run_steps_async(steps: Steps) -> Any:
-    result = None
-    try:
-        while True:
-            result = await steps.send(result)
-    except StopIteration as end:
-        return end.value
+def _run_in(uow: Any, work: Callable[..., Any]) -> Any:
+    """Call `work(uow=uow)`. For an async unit of work, return a coroutine, because factory_boy itself cannot await."""
+
+    def run() -> Any:
+        token = _unit.set(uow or _get_unit())
+        try:
+            return _wait(work(uow=_unit.get()))
+        finally:
+            _unit.reset(token)
+
+    return greenlet_spawn(run) if uow is not None and inspect.iscoroutinefunction(uow.commit) else run()
+
+
+def _wait(result: Any) -> Any:
+    return await_only(result) if inspect.isawaitable(result) else result
 
 
 class MeshFactory(AggregateFactory[Mesh]):
@@ -121,11 +160,6 @@ class MeshFactory(AggregateFactory[Mesh]):
     description = "a mesh"
     allow_join = True
 
-    @classmethod
-    def store(cls, uow: Any, entity: Mesh) -> Steps:
-        """Store the mesh with `uow.meshes.add`."""
-        return (yield uow.meshes.add(entity))
-
 
 class NodeFactory(AggregateFactory[Node]):
     """Builds `Node` objects."""
@@ -136,11 +170,6 @@ class NodeFactory(AggregateFactory[Node]):
     name = factory.Sequence(lambda n: f"node-{n}")
     ip_address = factory.Sequence(lambda n: f"10.{n >> 16 & 255}.{n >> 8 & 255}.{n & 255}")
     port = 8443
-
-    @classmethod
-    def store(cls, uow: Any, entity: Node) -> Steps:
-        """Store the node with `uow.nodes.add`."""
-        return (yield uow.nodes.add(entity))
 
 
 class RouteFactory(AggregateFactory[Route]):
@@ -159,10 +188,10 @@ class RouteFactory(AggregateFactory[Route]):
     @classmethod
     def store(cls, uow: Any, entity: Route) -> Steps:
         """Store the route with `uow.routes.add`, first adding its source and target nodes if they do not exist."""
-        for node_id in (entity.source_node_id, entity.target_node_id):
-            if (yield uow.nodes.find(node_id)) is None:
+        for name, node_id in (("source", entity.source_node_id), ("target", entity.target_node_id)):
+            if entity.__dict__.get(name) is None and (yield uow.nodes.find(node_id)) is None:
                 yield uow.nodes.add(NodeFactory.build(id=node_id))
-        return (yield uow.routes.add(entity))
+        return (yield from super().store(uow, entity))
 
 
 class MessageFactory(AggregateFactory[Message]):

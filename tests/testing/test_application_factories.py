@@ -1,0 +1,117 @@
+"""Factories for an application's models, with the declarations of factory_boy."""
+
+from __future__ import annotations
+
+import asyncio
+
+import factory
+import pytest
+
+from mesh_storage import Node, Route
+from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.testing import AggregateFactory, MeshFactory, NodeFactory, RouteFactory
+from tests.support.app_migrations import migrate
+from tests.support.both_apis import opener
+from tests.tracking.models import Rack, Site, Unit, create_tables
+
+
+class SiteFactory(AggregateFactory):
+    class Meta:
+        model = Site
+
+    id = factory.Sequence(int)
+
+
+class RackFactory(AggregateFactory):
+    class Meta:
+        model = Rack
+
+    id = factory.Sequence(int)
+    site = factory.SubFactory(SiteFactory)
+
+
+class UnitFactory(AggregateFactory):
+    class Meta:
+        model = Unit
+
+    id = factory.Sequence(int)
+
+
+class FullSiteFactory(SiteFactory):
+    rack = factory.RelatedFactory(RackFactory, "site")
+
+    @factory.post_generation
+    def rename(self, _create, name):
+        self.name = name or "hook"
+
+
+class FullRackFactory(RackFactory):
+    @factory.post_generation
+    def fill(self, _create, _extracted):
+        UnitFactory.create_batch(2, rack_id=self.id)
+
+
+class MeshNodeFactory(NodeFactory):
+    mesh = factory.SubFactory(MeshFactory)
+
+
+@pytest.fixture
+def url(mesh_storage_url):
+    migrate(mesh_storage_url, create_tables)
+    return mesh_storage_url
+
+
+@pytest.fixture(params=["sync", "asyncio"])
+def create(request, url):
+    """Return a function that calls a factory's method in a new unit of work, and commits."""
+
+    def create_sync(method, *args, track_changes, **kwargs):
+        with opener("sync") as opens, opens(url) as storage, storage.begin(track_changes=track_changes) as uow:
+            return method(*args, uow=uow, **kwargs)
+
+    async def create_async(method, *args, track_changes, **kwargs):
+        async with AsyncMeshStorage.open(url) as storage, storage.begin(track_changes=track_changes) as uow:
+            return await method(*args, uow=uow, **kwargs)
+
+    return create_sync if request.param == "sync" else lambda *args, **named: asyncio.run(create_async(*args, **named))
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_declarations_use_the_unit_of_work(create, mesh_storage, caplog, track_changes):
+    sites = create(FullSiteFactory.create_batch, 2, track_changes=track_changes)
+    rack = create(FullRackFactory.create, site__name="given", track_changes=track_changes)
+    stored = mesh_storage.repository(Site).list(load=[Site.racks])
+    assert {site.id: (site.name, len(site.racks)) for site in stored} == {
+        rack.site_id: ("given", 1),
+        **{site.id: ("hook", 1) for site in sites},
+    }
+    assert mesh_storage.repository(Unit).count(Unit.rack_id == rack.id) == 2
+    assert "without the changes" not in caplog.text
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_library_factories_accept_parents(create, mesh_storage, caplog, track_changes):
+    first = create(MeshNodeFactory.create, track_changes=track_changes)
+    second = create(NodeFactory.create, mesh=first.mesh, track_changes=track_changes)
+    create(RouteFactory.create, source=first, target=second, track_changes=track_changes)
+    assert mesh_storage.nodes.count() == mesh_storage.nodes.count(Node.mesh_id == first.mesh.id) == 2
+    assert mesh_storage.routes.exists(Route.source_node_id == first.id, Route.target_node_id == second.id)
+    assert "without the changes" not in caplog.text
+
+
+def test_coroutine_hook_receives_the_stored_object(url, mesh_storage):
+    class AwaitingFactory(RackFactory):
+        @factory.post_generation
+        async def fill(self, _create, uow):
+            await UnitFactory.create(uow=uow, rack_id=self.id)
+
+    async def main():
+        async with AsyncMeshStorage.open(url) as storage, storage.begin() as uow:
+            return await AwaitingFactory.create(uow=uow, fill=uow)
+
+    assert asyncio.run(main()).id == mesh_storage.repository(Unit).first().rack_id
+
+
+def test_create_without_a_unit_of_work_names_the_remedy():
+    with pytest.raises(TypeError, match=r"uow.*build"):
+        SiteFactory.create()
