@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import zlib
 from datetime import datetime
 from typing import Any, ClassVar, Self, TypeAlias, dataclass_transform
 from weakref import ref
@@ -28,12 +29,21 @@ JSON: TypeAlias = Any
 
 # These are PostgreSQL's default names, which the legacy Go service's tables already use. Each name includes all
 # columns, so that constraints on different columns never collide.
-NAMING_CONVENTION = {
+
+
+def _name_check(constraint: Any, _table: object) -> str:
+    """Return the given name of a check constraint, or else a checksum of its condition."""
+    name = constraint.name
+    return name if isinstance(name, str) else f"{zlib.crc32(str(constraint.sqltext).encode()):08x}"
+
+
+NAMING_CONVENTION: dict[str, Any] = {
     "pk": "%(table_name)s_pkey",
     "uq": "%(table_name)s_%(column_0_N_name)s_key",
     "fk": "%(table_name)s_%(column_0_N_name)s_fkey",
     "ix": "%(table_name)s_%(column_0_N_name)s_idx",
-    "ck": "%(table_name)s_%(constraint_name)s_check",
+    "ck": "%(table_name)s_%(optional_constraint_name)s_check",
+    "optional_constraint_name": _name_check,  # SQLAlchemy renames a named constraint only if a token ends like this.
 }
 
 _BASE32 = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"

@@ -17,6 +17,7 @@ from mesh_storage.postgres.connect import session_settings
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.transaction.options import BEGIN_READ_ONLY
 from mesh_storage.schema import table_lookup
+from mesh_storage.schema.migrations import template_guard
 from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
 from mesh_storage.settings import Settings
@@ -210,6 +211,7 @@ def upgrade(url: str | Settings | None = None, revision: str = "head") -> None:
     """
     url = as_secret(url)
     with opened(url) as server:
+        template_guard.check(server.connect.get("dbname"))
         upgrade_server(server, revision)
 
 

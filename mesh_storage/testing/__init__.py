@@ -77,6 +77,7 @@ class _Template:
     """
 
     prepare: Prepare | None = None
+    databases: Databases | None = None
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -84,10 +85,19 @@ def _mesh_storage_template(mesh_storage_prepare: Prepare | None) -> None:
     _Template.prepare = mesh_storage_prepare
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _mesh_storage_module_template(mesh_storage_prepare: Prepare | None) -> None:
+    # A fixture of the session sees only the override that applies to the first test.
+    _Template.prepare = mesh_storage_prepare
+    if _Template.databases is not None:
+        _Template.databases.use(mesh_storage_prepare)
+
+
 @pytest.fixture(scope="session")
 def mesh_storage_databases() -> Iterator[Databases]:
     """Yield the `Databases` object that creates test databases for the whole test session."""
     with databases(_Template.prepare) as factory:
+        _Template.databases = factory
         yield factory
 
 

@@ -19,6 +19,7 @@ from mesh_storage.errors import ConfigurationError, UnavailableError
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import as_url, parse_url
 from mesh_storage.schema import distribution
+from mesh_storage.schema.migrations import template_guard
 from mesh_storage.schema.sql_helpers import column, execute, quoted, rows, value
 from mesh_storage.sync.postgres import engine
 
@@ -67,7 +68,10 @@ class Databases:
         mark = secrets.randbits(48)
         self._prefix = f"{_NAME_PREFIX}{mark:012x}"
         self._numbers = itertools.count(1)
-        self._template = f"{self._prefix}_template"
+        self._prepare = prepare
+        self._template = ""
+        """The name of the template for `_prepare`, or an empty string if it has not been created."""
+        self._templates: list[tuple[Prepare | None, str]] = []
         self._admin.execute("SET idle_session_timeout = 0")
         self._admin.execute("SELECT pg_advisory_lock(%s)", [mark])
         # The FILE_COPY strategy is faster than WAL_LOG, but forces two checkpoints. Checkpoints slow down other users
@@ -75,22 +79,41 @@ class Databases:
         self._strategy = "FILE_COPY" if value(self._admin, "SHOW fsync") == "off" else "WAL_LOG"
         try:
             self._drop_stale()
-            self._execute("CREATE DATABASE {} TEMPLATE template0 ENCODING 'UTF8'", self._template)
-            schema.upgrade_server(Server({**self._connect, "dbname": self._template}))
-            if distribute:
-                self._distribute(self._template)
-            if prepare is not None:
-                prepare(self._url(self._template))
-            self._vacate_template()
+            self._create_template()
         except BaseException:
             with suppress(psycopg.Error):
                 self.close()
             raise
 
+    def use(self, prepare: Prepare | None) -> None:
+        """Copy further databases from the template of another `prepare` function, which is created on first use."""
+        self._prepare = prepare
+        self._template = next((name for known, name in self._templates if known is prepare), "")
+
+    def _create_template(self) -> None:
+        name = self._template = f"{self._prefix}_template{len(self._templates) or ''}"
+        self._execute("CREATE DATABASE {} TEMPLATE template0 ENCODING 'UTF8'", name)
+        try:
+            schema.upgrade_server(Server({**self._connect, "dbname": name}))
+            if self._distributes:
+                self._distribute(name)
+            if self._prepare is not None:
+                with template_guard.preparing(self._url(name)):
+                    self._prepare(self._url(name))
+            self._vacate_template()
+        except BaseException:
+            self._template = ""
+            with suppress(psycopg.Error):
+                self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", name)
+            raise
+        self._templates.append((self._prepare, name))
+
     @contextmanager
     def fresh(self, *, with_schema: bool = True) -> Generator[str]:
         """Create a database and yield its URL. Drop the database afterwards, even if sessions are still connected."""
         name = f"{self._prefix}_{next(self._numbers)}"
+        if with_schema and not self._template:
+            self._create_template()
         template = self._template if with_schema else "template0"
         self._execute(f"CREATE DATABASE {{}} TEMPLATE {{}} STRATEGY {self._strategy}", name, template)
         try:
@@ -119,9 +142,10 @@ class Databases:
             connection.execute("CALL citus_cleanup_orphaned_resources()")
 
     def close(self) -> None:
-        """Drop the template database."""
+        """Drop the template databases."""
         with self._admin:
-            self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", self._template)
+            for _, name in self._templates:
+                self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", name)
 
     def _drop_stale(self) -> None:
         marks = column(self._admin, _MARKED)

@@ -19,6 +19,7 @@ schema.run_migrations(context, **context.config.attributes["given"])
 SCRIPT = """
 import sqlalchemy as sa
 from alembic import op
+${imports or ""}
 
 revision = ${repr(up_revision)}
 down_revision = ${repr(down_revision)}

@@ -24,8 +24,10 @@ from mesh_storage.schema.migrations import (
     database_choice,
     library_upgrade,
     lock_timeouts,
+    revision_rendering,
     runner,
     statement_replay,
+    template_guard,
 )
 from mesh_storage.schema.privileges import app_tables, auto_grant
 from mesh_storage.schema.sql_helpers import is_permission_denied, rows
@@ -88,7 +90,7 @@ def run_migrations(
         include_object: An Alembic hook that returns whether autogenerate should compare an object. Use it to exclude
             other applications' tables in the same database.
         options: Other arguments of Alembic's `context.configure`, such as `render_item` or `compare_server_default`.
-            `include_name` and `on_version_apply` apply in addition to the library's own hooks.
+            `include_name`, `on_version_apply` and `render_item` apply in addition to the library's own hooks.
 
     Raises:
         InvalidInputError: `metadata` is not a `MetaData` object or a non-empty list or tuple of `MetaData` objects, or
@@ -107,7 +109,7 @@ def run_migrations(
     on_command_line = config.cmd_opts is not None
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
         logging.config.fileConfig(config.config_file_name, disable_existing_loggers=False)
-    with short_errors(config), _explained_collisions():
+    with short_errors(config), _explained_errors():
         environment = _Environment(context, metadata, {"include_object": include_object, **options})
         if context.is_offline_mode():
             environment.run_offline()
@@ -162,6 +164,7 @@ class _Environment:
             "include_schemas": len(self._schemas) > 1,
             "transaction_per_migration": True,
             **options,
+            "render_item": functools.partial(revision_rendering.render_item, options.get("render_item")),
         }
 
     def run_offline(self) -> None:
@@ -175,6 +178,8 @@ class _Environment:
     def run_for_caller(self, bind: sqlalchemy.Engine | sqlalchemy.Connection) -> None:
         """Run the migrations on the caller's connection, inside its transaction if one is open."""
         with caller_connection.connection_of(bind) as connection:
+            if template_guard.get_url() is not None:
+                template_guard.check(caller_connection.query_value(connection, "SELECT current_database()"))
             database_choice.announce_connection(self._context.config, connection)
             if not caller_connection.in_transaction_block(connection) and not caller_connection.has_session(connection):
                 self._run_through_pooler(connection)
@@ -264,7 +269,11 @@ class _Environment:
             for call in (*after_each, grant_new):
                 call()
 
-        self._context.configure(connection=connection, on_version_apply=[applied, *self._callbacks], **self._options)
+        callbacks = [applied, *self._callbacks]
+        if not in_transaction:
+            # If the revision has committed on its connection, Alembic does not commit the transaction that follows.
+            callbacks.append(functools.partial(_commit, connection))
+        self._context.configure(connection=connection, on_version_apply=callbacks, **self._options)
         with self._context.begin_transaction():
             self._context.run_migrations()
 
@@ -284,6 +293,10 @@ class _Environment:
         return {*rows(self._context.get_bind(), _PARTITIONS)} - self._modelled
 
 
+def _commit(connection: sqlalchemy.Connection, **_: Any) -> None:
+    connection.commit()
+
+
 def _check_options(options: Mapping[str, Any]) -> None:
     for name in _FIXED_OPTIONS:
         if name in options and not (name == "transaction_per_migration" and options[name]):
@@ -300,14 +313,19 @@ def _check_options(options: Mapping[str, Any]) -> None:
 
 
 @contextmanager
-def _explained_collisions() -> Generator[None]:
-    """Explain the failure of an application revision that creates a table with the name of a library table."""
+def _explained_errors() -> Generator[None]:
+    """Explain the failure of a revision that creates a library table, or that needs autocommit mode."""
     try:
         yield
     except sqlalchemy.exc.DBAPIError as error:
         created = re.match(r'\s*CREATE TABLE (?:public\.)?"?(\w+)"?[\s(]', error.statement or "", re.IGNORECASE)
         if isinstance(error.orig, psycopg.errors.DuplicateTable) and created and created[1] in table_names.TABLES:
             raise ConfigurationError(name_collisions.describe({created[1]: "a revision creates it"})) from error
+        if isinstance(error.orig, psycopg.errors.ActiveSqlTransaction):
+            raise ConfigurationError(
+                f"{error.orig.diag.message_primary}; in the revision, run that statement inside "
+                '`with op.get_context().autocommit_block():`. op.execute("COMMIT") does not suffice with psycopg 3'
+            ) from error
         raise
 
 

@@ -14,9 +14,10 @@ import sqlalchemy
 import sqlalchemy.exc
 from pydantic import SecretStr
 
-from mesh_storage.errors import ConfigurationError
+from mesh_storage.errors import ConfigurationError, MeshStorageError
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.url import as_url
+from mesh_storage.postgres.connect.url import as_url, parse_url
+from mesh_storage.schema.migrations import template_guard
 from mesh_storage.settings import Settings, settings_of
 from mesh_storage.sync.bootstrap import open_server
 from mesh_storage.util.redaction import as_secret, printable
@@ -37,11 +38,15 @@ def opened(config: Any, url: object = None, settings: Settings | None = None) ->
         url = _written_url(config) or None
     if isinstance(url, str) and url.startswith(_PLACEHOLDER):
         url = None
+    if (template := template_guard.get_url()) and not config.attributes.get("url"):
+        candidates = (url, _written_url(config))  # These may name the template with another role or search path.
+        url = next(filter(_names_template, candidates), template)
     if settings is None:
         settings = settings_of(_to_libpq_url(url))
     elif url is not None:
         settings = settings.model_copy(update={"url": settings_of(_to_libpq_url(url)).url})
     with closing(open_server(settings)) as server:
+        template_guard.check(server.connect.get("dbname"))
         if server.embedded is None:
             _announce(config, server.address)
         elif settings.url is not None:
@@ -49,6 +54,13 @@ def opened(config: Any, url: object = None, settings: Settings | None = None) ->
         else:
             _warn_of_default()
         yield server
+
+
+def _names_template(url: object) -> bool:
+    with suppress(MeshStorageError):
+        given = settings_of(_to_libpq_url(url)).url if url else None
+        return given is not None and template_guard.is_allowed(parse_url(given.get_secret_value()).get("dbname"))
+    return False
 
 
 def announce_connection(config: Any, connection: sqlalchemy.Connection) -> None:
@@ -106,6 +118,8 @@ def _render(url: sqlalchemy.URL) -> str:
 
 def _written_url(config: Any) -> str | None:
     """Return the URL from alembic.ini, accepting a `%` that is not escaped as `%%`."""
+    if not config.file_config.has_section(config.config_ini_section):  # The project may use only pyproject.toml.
+        return None
     with suppress(InterpolationError):  # Do not propagate this error, because its message contains the URL.
         return as_secret(config.get_main_option("sqlalchemy.url"))
     return as_secret(config.file_config.get(config.config_ini_section, "sqlalchemy.url", raw=True))

@@ -1,4 +1,4 @@
-"""Lock timeouts and retries for an application revision that commits part of its work with `autocommit_block()`.
+"""Lock timeouts and retries for an application revision that commits part of its work, as `autocommit_block()` does.
 
 Until a revision commits, a lock timeout restarts the whole revision. After a commit, the revision cannot be resumed
 from its middle, so only the current transaction is replayed, statement by statement. In autocommit mode, the replayed
@@ -43,6 +43,9 @@ class StatementReplay:
         self._done = []
         self._has_read = False
         connection.exec_driver_sql(f"SET lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
+
+    def commit(self, _connection: sqlalchemy.Connection) -> None:
+        self._committed = True  # If the revision is complete, the next `begin` resets this.
 
     def execute(self, method: str, cursor: Any, statement: str, parameters: Any) -> bool:
         """Execute a statement and return True, or return False to let SQLAlchemy execute it."""
@@ -129,10 +132,12 @@ def replaying(connection: sqlalchemy.Connection) -> Generator[StatementReplay]:
             sqlalchemy.event.listen(connection.engine, event, listener)
     replay = _replays[connection] = StatementReplay(connection)
     sqlalchemy.event.listen(connection, "begin", replay.begin)
+    sqlalchemy.event.listen(connection, "commit", replay.commit)
     try:
         yield replay
     finally:
         sqlalchemy.event.remove(connection, "begin", replay.begin)
+        sqlalchemy.event.remove(connection, "commit", replay.commit)
         del _replays[connection]
 
 

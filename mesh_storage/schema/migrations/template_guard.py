@@ -1,0 +1,49 @@
+"""Keep migrations away from other databases while the template of the test databases is prepared.
+
+An application's `env.py` usually names its real database, whatever URL a test has put into Alembic's configuration.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from mesh_storage.errors import ConfigurationError
+from mesh_storage.postgres.connect.url import parse_url
+from mesh_storage.util.redaction import as_secret
+
+_VARIABLE = "MESH_STORAGE_TEST_TEMPLATE_URL"
+"""An environment variable also reaches an `alembic` command that runs in a subprocess."""
+
+
+@contextmanager
+def preparing(url: str) -> Generator[None]:
+    """Restrict migrations to this database during the block."""
+    outer = os.environ.get(_VARIABLE)
+    os.environ[_VARIABLE] = url
+    try:
+        yield
+    finally:
+        del os.environ[_VARIABLE]
+        os.environ.update({_VARIABLE: outer} if outer else {})
+
+
+def get_url() -> str | None:
+    """Return the URL of the template that is being prepared, if any."""
+    return as_secret(os.environ.get(_VARIABLE))
+
+
+def is_allowed(database: object) -> bool:
+    """Return whether the database with this name may be migrated now. A template's name is random, and so unique."""
+    url = get_url()
+    return url is None or parse_url(url)["dbname"] == database
+
+
+def check(database: object) -> None:
+    """Raise `ConfigurationError` unless the database with this name may be migrated now."""
+    if not is_allowed(database):
+        raise ConfigurationError(
+            f"refusing to migrate the database {database!r} while a test database is prepared; use the URL that is "
+            "passed to your prepare function"
+        )
