@@ -10,7 +10,7 @@ from sqlalchemy import ClauseElement
 from sqlalchemy.orm import QueryableAttribute
 
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.paths.base import AsyncPath
+from mesh_storage.aio.repositories.paths.base import AsyncCallPath
 from mesh_storage.aio.repositories.paths.choice import choose_delete_path, choose_path
 from mesh_storage.aio.repositories.paths.detached_writer import AsyncDetachedWriter
 from mesh_storage.aio.repositories.paths.direct import AsyncDirectPath
@@ -367,7 +367,7 @@ class AsyncModelRepository(Generic[M]):
             await self._lock_cascade(await path.find_keys(criteria))
         return await path.delete_many(criteria)
 
-    def _path(self, call: str, load: Sequence[Any] = ()) -> AsyncPath[M]:
+    def _path(self, call: str, load: Sequence[Any] = ()) -> AsyncCallPath[M]:
         """Return the path that executes a read, a bulk write or a bulk deletion."""
         if self._transaction.tracks_changes and self._is_tracked():  # The first test saves a function call.
             return AsyncTrackedPath(self._transaction, self._model)
@@ -498,5 +498,5 @@ class AsyncModelRepository(Generic[M]):
 class AsyncRuntimeReader(AsyncModelRepository[M]):
     """Reads messages or node states with the queries of a model repository, but without firing ORM events."""
 
-    def _path(self, call: str, load: Sequence[Any] = ()) -> AsyncPath[M]:  # noqa: ARG002 - no listener applies
+    def _path(self, call: str, load: Sequence[Any] = ()) -> AsyncCallPath[M]:  # noqa: ARG002 - no listener applies
         return (AsyncDirectPath if allows_load(load) else AsyncSessionPath)(self._transaction, self._model)

@@ -15,7 +15,7 @@ from mesh_storage.orm.write_sql import Sent
 from mesh_storage.postgres.statement import Parameters, Row
 
 
-class AsyncPath(ABC, Generic[M]):
+class AsyncCallPath(ABC, Generic[M]):
     """Executes a repository's calls. An argument named `load` holds the items that `checked_load` returns."""
 
     __slots__ = ("_model", "_transaction")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.paths.base import AsyncPath
+from mesh_storage.aio.repositories.paths.base import AsyncCallPath
 from mesh_storage.aio.repositories.paths.direct import AsyncDirectPath
 from mesh_storage.aio.repositories.paths.session import AsyncSessionPath
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
@@ -16,7 +16,7 @@ from mesh_storage.orm.model_info import M, ModelInfo, model_of
 from mesh_storage.orm.write_values import preparer_of
 
 
-def choose_path(transaction: AsyncTransaction, model: ModelInfo[M], call: str, load: Sequence[Any]) -> AsyncPath[M]:
+def choose_path(transaction: AsyncTransaction, model: ModelInfo[M], call: str, load: Sequence[Any]) -> AsyncCallPath[M]:
     """Return the path for reads, writes or deletes, as the current listeners allow."""
     allowlist = allowlist_of(model)
     sessions = transaction.checkout.pool.sessions
@@ -31,7 +31,7 @@ def choose_path(transaction: AsyncTransaction, model: ModelInfo[M], call: str, l
 
 def choose_write_path(
     transaction: AsyncTransaction, model: ModelInfo[M], entities: list[M], method: str
-) -> AsyncPath[M]:
+) -> AsyncCallPath[M]:
     """Return the path on which `add`, `put` or `update` writes these objects.
 
     Raises:
@@ -52,7 +52,7 @@ def choose_write_path(
     return choose_path(transaction, model, READS, ()) if method == "put" and path.is_direct else path
 
 
-def choose_delete_path(transaction: AsyncTransaction, model: ModelInfo[M], *, cascade: bool) -> AsyncPath[M]:
+def choose_delete_path(transaction: AsyncTransaction, model: ModelInfo[M], *, cascade: bool) -> AsyncCallPath[M]:
     """Return the path for a deletion. The library's own relationships leave cascades to the foreign keys."""
     if cascade and (transaction.session is not None or not LIBRARY_OBJECTS.issuperset(model.mapper.attrs)):
         return AsyncSessionPath(transaction, model)

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Any, TypeVar
 
 from mesh_storage.aio.postgres.private_session import StaleRowError
-from mesh_storage.aio.repositories.paths.base import AsyncPath
+from mesh_storage.aio.repositories.paths.base import AsyncCallPath
 from mesh_storage.aio.repositories.paths.session import AsyncSessionPath
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.orm.allowlist import allowlist_of
@@ -60,7 +60,7 @@ def _group_by_shape(rows: Sequence[Sent], by: Names) -> tuple[list[int], list[li
     return keyless, [group for _, group in sorted(by_shape.items(), key=repr)]
 
 
-class AsyncDirectPath(AsyncPath[M]):
+class AsyncDirectPath(AsyncCallPath[M]):
     """Executes each call as SQL of the library's own, and returns detached objects."""
 
     __slots__ = ()

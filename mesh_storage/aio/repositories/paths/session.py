@@ -18,7 +18,7 @@ from mesh_storage.aio.postgres.private_session import (
     read_in_session,
     write_in_session,
 )
-from mesh_storage.aio.repositories.paths.base import AsyncPath
+from mesh_storage.aio.repositories.paths.base import AsyncCallPath
 from mesh_storage.errors import ConflictError, MeshStorageError
 from mesh_storage.orm.column_defaults import Names
 from mesh_storage.orm.criteria_cache import Bound, Criterion
@@ -33,7 +33,7 @@ from mesh_storage.postgres.statement import Parameters, Row
 T = TypeVar("T")
 
 
-class AsyncSessionPath(AsyncPath[M]):
+class AsyncSessionPath(AsyncCallPath[M]):
     """Executes each call in a new Session, and returns detached objects."""
 
     __slots__ = ()
