@@ -1,4 +1,4 @@
-"""What a unit of work with `track_changes=True` adds to its Session: validation, and objects that stay readable.
+"""Validate the changes of a tracked unit of work, and keep the objects of its Session readable.
 
 The Session has the identity map and does the flush. It does not expire its objects when it commits, because they could
 then be read neither under asyncio nor after the block.

@@ -61,7 +61,7 @@ class DuplicateReads:
     def merge(self, nested: Iterable[Any]) -> list[Any]:
         """Move the changes of duplicates to their representatives, and return the objects to add to the session.
 
-        `nested` has the related objects with changes of their own, which no changed relationship may lead to.
+        `nested` has the modified related objects, which no changed relationship may lead to.
 
         Raises:
             InvalidInputError: Two reads of one row have contradictory changes.
