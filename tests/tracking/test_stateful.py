@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 from sqlalchemy.orm import Session, selectinload
 
-from mesh_storage import InvalidInputError
+from mesh_storage import InvalidInputError, MeshStorageError
 from mesh_storage.util import call_sites
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
@@ -107,6 +107,13 @@ class ByRepositories(Side):
     def flush(self):
         self.uow.repository(Tag).exists()
 
+    def is_aborted(self):
+        try:
+            self.flush()
+        except MeshStorageError:
+            return True
+        return False
+
     def add(self, site):
         self.uow.repository(Site).add(site)
 
@@ -167,7 +174,17 @@ class Habits(RuleBasedStateMachine):
                 assert not self.track_changes
                 assert self.has_skipped_update, "a careful user was refused"
                 self.is_excused = True
+        if self.is_excused and self.ours.is_aborted():
+            self.start_over()
+            return
         self.has_skipped_update |= not saves and not self.track_changes
+
+    def start_over(self):
+        """Roll back after a refusal that came from a flush, which also aborts the transaction of a plain Session."""
+        while self.ours.savepoints:
+            for side in self.sides:
+                side.end_savepoint(is_kept=False)
+        self.rollback()
 
     def read(self):
         for side in self.sides:

@@ -210,7 +210,7 @@ class AsyncPool:
                     # leak a half-open connection. A signal handler could also deadlock on the lock that SQLAlchemy
                     # holds during an engine's first connection.
                     waiting_since = waiting_since or now()
-                    connecting = start(self._semaphore, self._connect, until or deadline)
+                    connecting = start(self._semaphore, self._connect, until or deadline, has_slot)
                     try:
                         if has_slot and await self._is_provider_slow(connecting, until or deadline):
                             start(self._semaphore, self._add_when_open, connecting)
@@ -298,7 +298,7 @@ class AsyncPool:
 
     def after_fork(self) -> None:
         """Reset the pool to empty in a forked child, without closing the parent's connections."""
-        keep_for_parent((self._idle, self._lent, self.workers))
+        keep_for_parent((self._idle, self._lent, self._members, self.workers))
         self._start_empty()
         if self.server.embedded is not None and not self.closed:
             self.server.embedded.after_fork()
@@ -317,6 +317,9 @@ class AsyncPool:
     def _start_empty(self) -> None:
         self._idle = deque[AsyncServerConnection]()
         self._lent = set[AsyncServerConnection]()
+        self._members = set[AsyncServerConnection]()
+        """The pool's connections, including those that another thread is moving between `_idle` and `_lent`. Closed
+        connections are removed when the next one opens."""
         self._semaphore = AsyncFairSemaphore(self.size)
         """The semaphore is also registered as the owner of the pool's background tasks. A forked child creates a new
         semaphore, so it does not wait for the parent's tasks."""
@@ -342,7 +345,9 @@ class AsyncPool:
     def _can_avoid_provider(self) -> bool:
         """Return whether the password provider blocks new connections, while the pool has open ones."""
         source: passwords.PasswordSource | None = self._connect_arguments.get(passwords.SOURCE)
-        return source is not None and source.is_stalled and bool(self._lent or self._idle)
+        if source is None or not source.is_stalled:
+            return False
+        return any(not connection.closed for connection in self._members.copy())
 
     async def _is_provider_slow(self, connecting: Any, deadline: float | None) -> bool:
         if passwords.SOURCE not in self._connect_arguments:
@@ -406,7 +411,7 @@ class AsyncPool:
             return False
         return True
 
-    async def _connect(self, deadline: float | None) -> AsyncServerConnection:
+    async def _connect(self, deadline: float | None, has_slot: bool) -> AsyncServerConnection:  # noqa: FBT001
         await self.checked_server(deadline)
         started = now()
         try:
@@ -422,6 +427,9 @@ class AsyncPool:
             if self.server.embedded is not None and (reason := self.server.embedded.read_failure()):
                 failure.args = (reason,)
         else:
+            if has_slot:
+                self._members -= {member for member in self._members.copy() if member.closed}
+                self._members.add(connection)
             self._limit.grow()
             if self.observer is not None:
                 self.observer.connected(now() - started)
