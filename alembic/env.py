@@ -9,13 +9,14 @@ from typing import Any
 
 import sqlalchemy
 import sqlalchemy.exc
-from alembic import context
+from alembic import context as shared_context
 from alembic.runtime.migration import MigrationContext
 from alembic.util import CommandError
 from sqlalchemy.dialects.postgresql import DOMAIN
 
 from mesh_storage import schema
 from mesh_storage.adapters.alembic import get_command, get_options
+from mesh_storage.adapters.alembic_lock import claim_environment
 from mesh_storage.errors import ConflictError, MeshStorageError
 from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
@@ -26,6 +27,7 @@ from mesh_storage.schema.privileges import api_roles, auto_grant
 from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied
 from mesh_storage.sync.bootstrap import require_session
 
+context = claim_environment(shared_context)
 config = context.config
 # An application's alembic.ini may have no logging section, if the application configures logging itself.
 if config.config_file_name is not None and config.file_config.has_section("loggers"):

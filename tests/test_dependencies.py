@@ -33,9 +33,11 @@ ROOT = Path(__file__).parent.parent
 USED = {
     "alembic.autogenerate:comparators.dispatch": "alembic.py: runs the default comparators before Alembic 1.18",
     "MigrationContext:as_sql": "alembic.py: detects offline mode without an env.py",
-    "MigrationContext:environment_context": "alembic.py: restores the environment after a nested command",
+    "MigrationContext:environment_context": "alembic.py: the fallback for `opts`",
     "MigrationContext:environment_context.context_opts": "alembic.py: the fallback for `opts`",
     "MigrationContext:opts": "alembic.py: the running command, and the library's own options",
+    "alembic.runtime.environment:EnvironmentContext._remove_proxy": "alembic_lock.py: a command ends with `_proxy`",
+    "alembic.script:ScriptDirectory.run_env": "alembic_lock.py: its frame marks a thread that runs an env.py",
     "dotenv.parser:parse_stream": "dotenv.py: parses an invalid line without logging a wrong line number",
     "opentelemetry.trace:ProxyTracer._tracer": "opentelemetry.py: skips spans until there is a global provider",
     "ProxyHistogram:_real_instrument": "opentelemetry.py: records in bulk through the global provider",

@@ -51,6 +51,7 @@ def hide(monkeypatch):
         (MigrationContext, "environment_context"),
         (MigrationContext, "opts"),
         (EnvironmentContext, "context_opts"),
+        (EnvironmentContext, "_remove_proxy"),
     ],
 )
 def test_migrations_work_without_alembic_attribute(mesh_storage_databases, tmp_path, hide, owner, name) -> None:

@@ -25,7 +25,17 @@ UNDOCUMENTED = {
     "sqlalchemy/": {"_sa_instance_state", "committed_state", "dispatch", "for_modify", "parent_listeners"},
 }
 """The attributes that are recognized by their name alone, by adapter."""
-DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace", "_NSGetEnviron", "_env_file", "_env_prefix"}
+DOCUMENTED = {
+    "_asdict",
+    "_exit",
+    "_fields",
+    "_make",
+    "_replace",
+    "_NSGetEnviron",
+    "_env_file",
+    "_env_prefix",
+    "_current_frames",
+}
 """The names that Python, macOS and pydantic-settings document despite their underscore."""
 DOCUMENTED_OVERRIDES = {"_after_postgeneration", "_build", "_create"}
 """The extension points of factory_boy."""

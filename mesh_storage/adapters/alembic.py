@@ -1,13 +1,10 @@
 """Alembic's undocumented names and their fallbacks. Importing this module does not import Alembic."""
 
 import sys
-import threading
-from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from importlib.util import find_spec
+from pathlib import Path
 from typing import Any
-
-_ENVIRONMENT_LOCK = threading.RLock()
-"""Alembic's `context` and `op` are global, so without this lock a thread could modify another thread's database."""
 
 
 def get_options(migration: Any) -> Mapping[str, Any]:
@@ -30,9 +27,17 @@ def is_offline() -> bool:
     return op.get_context().as_sql if hasattr(op.get_context(), "as_sql") else context.is_offline_mode()
 
 
+def has_plugins() -> bool:
+    """Return whether the installed Alembic loads plugins, which it does since 1.18."""
+    spec = find_spec("alembic")
+    return spec is None or spec.origin is None or (Path(spec.origin).parent / "runtime" / "plugins.py").exists()
+
+
 def call_before_comparing(hook: Callable[[Any], None]) -> None:
     """Make autogenerate pass its `AutogenContext` to `hook` before it compares a PostgreSQL database."""
-    comparators = sys.modules["alembic.autogenerate"].comparators
+    from alembic import autogenerate
+
+    comparators: Any = autogenerate.comparators
 
     def compare(context: Any, *arguments: Any) -> None:
         hook(context)
@@ -51,45 +56,3 @@ def add_object_filter(context: Any, include: Callable[..., bool]) -> None:
         return all(accepts(object_, name, type_, reflected, compare_to) for accepts in (run_others, include))
 
     context.run_object_filters = context.run_filters = run_filters
-
-
-@contextmanager
-def nested_in(migration: Any) -> Generator[None]:
-    """Allow the block to run another Alembic command, and then restore the environment of a `MigrationContext`.
-
-    No other thread can enter an Alembic environment while the block runs. Another thread could otherwise end up waiting
-    for a migration lock that the current thread holds.
-    """
-    from alembic import context
-    from alembic.runtime.environment import EnvironmentContext
-
-    if (environment := getattr(migration, "environment_context", None)) is None:
-        environment = EnvironmentContext(context.config, **{**get_options(migration), "script": context.script})
-    with _ENVIRONMENT_LOCK:
-        try:
-            yield
-        finally:
-            environment.__enter__()
-            _ENVIRONMENT_LOCK.release()  # Release the extra lock acquisition made by `environment.__enter__()`.
-
-
-def serialize_environments() -> None:
-    """Patch Alembic so that only one thread at a time is inside an environment. The lock is reentrant."""
-    environment = sys.modules["alembic.runtime.environment"].EnvironmentContext
-    enter = environment.__enter__
-    leave = environment.__exit__
-
-    def wait_and_enter(context: Any) -> Any:
-        _ENVIRONMENT_LOCK.acquire()
-        return enter(context)
-
-    def exit_and_unlock(context: Any, *arguments: Any) -> None:
-        try:
-            leave(context, *arguments)
-        finally:
-            # The lock is not held if the Alembic environment was entered before this module was imported.
-            with suppress(RuntimeError):
-                _ENVIRONMENT_LOCK.release()
-
-    environment.__enter__ = wait_and_enter
-    environment.__exit__ = exit_and_unlock

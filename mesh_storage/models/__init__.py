@@ -1,10 +1,13 @@
 """The ORM models and table definitions. Importing this package populates the metadata that Alembic compares."""
 
+from sqlalchemy import event
+
 from mesh_storage.models import alembic_hooks
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.base import JSON, Base
 from mesh_storage.models.constructor import quick_constructor
 from mesh_storage.models.delivery_tables import DELIVERIES, LANES
+from mesh_storage.models.drop_all import drop_revision
 from mesh_storage.models.hidden_attributes import hide_deferred
 from mesh_storage.models.inspection import LIBRARY_OBJECTS, table_of
 from mesh_storage.models.labels import LabelsAttribute
@@ -28,4 +31,5 @@ for model in (aggregate.model for aggregate in AGGREGATES):
     LIBRARY_OBJECTS.update(table_of(model).columns, table_of(model).indexes, table_of(model).constraints)
     LIBRARY_OBJECTS.update(model.__mapper__.iterate_properties)
 type.__setattr__(Node, "labels", LabelsAttribute(Node))
+event.listen(Base.metadata, "after_drop", drop_revision)
 alembic_hooks.follow_alembic()

@@ -1,7 +1,6 @@
-"""Alembic hooks that are installed when the models are imported.
+"""Make autogenerate ignore database objects that belong to the library or to a PostgreSQL extension.
 
-The hooks apply to every Alembic environment, including the application's own. They make autogenerate ignore database
-objects that belong to the library or to a PostgreSQL extension. They also admit only one thread at a time.
+Once the models are imported, this applies to every Alembic environment, including the application's own.
 """
 
 from __future__ import annotations
@@ -9,10 +8,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import cache
+from itertools import product
 from typing import Any
 
-from sqlalchemy import event
-from sqlalchemy.pool import Pool
+import sqlalchemy as sa
 
 from mesh_storage.adapters import alembic
 from mesh_storage.models.base import Base
@@ -52,32 +51,28 @@ _LIBRARY_TABLES = """
 
 
 def follow_alembic() -> None:
-    """Register the Alembic hooks.
-
-    If Alembic has not been imported yet, the hooks are registered at the first connection checkout after its import.
-    """
-    if not _try_to_register():
-        event.listen(Pool, "checkout", _try_to_register)
-
-
-def _try_to_register(*_: object) -> bool:
-    is_imported = hasattr(sys.modules.get("alembic.autogenerate"), "comparators")
-    if is_imported:
+    """Register the filter now, or leave that to `mesh_storage_alembic_plugin`, because Alembic is slow to import."""
+    if hasattr(sys.modules.get("alembic.autogenerate"), "comparators") or not alembic.has_plugins():
         register()
-    return is_imported
 
 
 @cache
 def register() -> None:
-    """Register the autogenerate filter and the environment lock. Alembic must already be imported."""
-    alembic.serialize_environments()
+    """Register the filter as one of Alembic's comparators."""
     alembic.call_before_comparing(_install_filter)
+
+
+def install_filter_for_plugin(context: Any) -> None:
+    """Filter an `AutogenContext`, unless the registered comparator does."""
+    if not register.cache_info().currsize:
+        _install_filter(context)
 
 
 def _install_filter(context: Any) -> None:
     if not alembic.get_options(context.migration_context).get(LIBRARY_ENVIRONMENT):
         _check_names(context)
         alembic.add_object_filter(context, _filter(context.connection))
+        alembic.add_object_filter(context, _filter_unchanged_keys(context))
 
 
 def _check_names(context: Any) -> None:
@@ -88,6 +83,35 @@ def _check_names(context: Any) -> None:
     for namespace, name in context.connection.exec_driver_sql(_LIBRARY_TABLES).all():
         for key in (name, f"{namespace}.{name}"):
             check_declared(context.table_key_to_table.get(key), namespace)
+
+
+def _filter_unchanged_keys(context: Any) -> Callable[..., bool]:
+    """Hide the foreign keys that Alembic would recreate forever, only because a model names the default schema."""
+    default = context.dialect.default_schema_name
+    inspector = context.inspector
+    unchanged: set[object] = set()
+
+    def describe(key: sa.ForeignKeyConstraint) -> tuple[object, ...]:
+        pairs = [(element.parent.name, element.column.name) for element in key.elements]
+        actions = [(action or "NO ACTION").upper() for action in (key.onupdate, key.ondelete)]
+        target = (key.referred_table.schema or default, key.referred_table.name)
+        return (pairs, actions, target, bool(key.deferrable), (key.initially or "IMMEDIATE").upper())
+
+    reflected_tables = sa.MetaData()
+    for table in context.sorted_tables:
+        keys = [key for key in table.foreign_key_constraints if default in (table.schema, key.referred_table.schema)]
+        if keys and inspector.has_table(table.name, table.schema):
+            stored = sa.Table(table.name, reflected_tables, schema=table.schema, autoload_with=context.connection)
+            for key, stored_key in product(keys, stored.foreign_key_constraints):
+                if describe(key) == describe(stored_key):
+                    unchanged |= {key, (table.schema or default, table.name, stored_key.name)}
+
+    def include(item: Any, name: str, kind: str, reflected: bool, _compare_to: object) -> bool:  # noqa: FBT001 - Alembic's signature
+        if kind != "foreign_key_constraint":
+            return True
+        return ((item.table.schema or default, item.table.name, name) if reflected else item) not in unchanged
+
+    return include
 
 
 def _filter(connection: Any) -> Callable[..., bool]:

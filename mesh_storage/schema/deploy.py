@@ -11,6 +11,7 @@ import psycopg
 import sqlalchemy
 import sqlalchemy.exc
 
+from mesh_storage.adapters.alembic_lock import lock_environments
 from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError, translate
 from mesh_storage.models import alembic_hooks
 from mesh_storage.postgres.connect import session_settings
@@ -233,7 +234,8 @@ def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str, *,
     config = alembic_config(server.connect)
     config.attributes["is_silent"] = is_silent
     try:
-        getattr(command, name)(config, revision)
+        with lock_environments():
+            getattr(command, name)(config, revision)
     except CommandError as error:
         raise MeshStorageError(f"the {name} to revision {revision} is impossible: {error}") from error
     except MeshStorageError:
@@ -264,4 +266,5 @@ def migrate(connection: sqlalchemy.Connection, revision: str) -> None:
     config = alembic_config()
     config.attributes["connection"] = connection
     at = current(connection) or ""
-    (command.upgrade if at < revision else command.downgrade)(config, revision)
+    with lock_environments():
+        (command.upgrade if at < revision else command.downgrade)(config, revision)

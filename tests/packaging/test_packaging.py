@@ -101,6 +101,7 @@ def test_wheel_contains_only_library_migrations_and_license(installed: Installed
     } <= set(names)
     assert [name for name in names if name.endswith(".dist-info/licenses/LICENSE")]
     outside = {name.split("/")[0] for name in names} - {"mesh_storage"}
+    outside.remove("mesh_storage_alembic_plugin.py")
     assert all(name.endswith(".dist-info") for name in outside)
     assert not [name for name in names if "__pycache__" in name or name.endswith(".pyc")]
 

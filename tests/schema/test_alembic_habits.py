@@ -7,9 +7,10 @@ import sqlalchemy as sa
 from alembic import command
 from alembic.config import Config
 
-from mesh_storage import ConfigurationError, Node
+from mesh_storage import ConfigurationError, MeshStorage, Node, SchemaMismatchError, schema
 from mesh_storage.models import Base
-from tests.schema.alembic_environment import Environment
+from mesh_storage.models.table_names import TABLES
+from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import execute, rows
 
 
@@ -62,3 +63,37 @@ def test_naming_convention_accepts_unnamed_checks():
     sa.Table("racks", sa.MetaData(naming_convention=Base.metadata.naming_convention), sa.Column("a"), *checks)
     assert len({check.name for check in checks}) == 3
     assert checks[2].name == "racks_gap_check"
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_upgrade_restores_the_schema_after_drop_all(mesh_storage_url, is_recreated):
+    tables = [table for name, table in Base.metadata.tables.items() if name in TABLES]
+    Base.metadata.drop_all(engine_of(mesh_storage_url), tables)
+    if is_recreated:
+        Base.metadata.create_all(engine_of(mesh_storage_url), tables)
+    with pytest.raises(SchemaMismatchError, match="mesh-storage upgrade"):
+        MeshStorage.open(mesh_storage_url)
+    schema.upgrade(mesh_storage_url)
+    with MeshStorage.open(mesh_storage_url) as storage:
+        assert storage.health().ok
+
+
+def test_dropping_some_tables_keeps_the_revision(mesh_storage_url):
+    Base.metadata.drop_all(engine_of(mesh_storage_url), [Base.metadata.tables["routes"]])
+    assert rows(mesh_storage_url, "TABLE mesh_revision") == [(schema.head(),)]
+
+
+def test_changed_foreign_key_is_detected_in_the_default_schema(mesh_storage_url, tmp_path):
+    key = sa.ForeignKeyConstraint(["node_id"], [Node.id], name="racks_to_node")
+    racks = sa.Table("racks", sa.MetaData(schema="public"), sa.Column("node_id", sa.Text), key)
+    environment = Environment(tmp_path, racks.metadata)
+    environment.revise(url=mesh_storage_url)
+    environment.upgrade(mesh_storage_url)
+    environment.check(mesh_storage_url)
+    key.ondelete = "CASCADE"
+    environment.revise(url=mesh_storage_url)
+    environment.upgrade(mesh_storage_url)
+    environment.check(mesh_storage_url)
+    assert rows(mesh_storage_url, "SELECT confdeltype FROM pg_constraint WHERE conrelid = 'racks'::regclass") == [
+        ("c",)
+    ]

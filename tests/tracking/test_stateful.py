@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 from sqlalchemy.orm import Session, selectinload
 
-from mesh_storage import InvalidInputError, MeshStorageError
+from mesh_storage import ConflictError, InvalidInputError, MeshStorageError, MissingReferenceError, NotFoundError
 from mesh_storage.util import call_sites
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
@@ -170,7 +170,7 @@ class Habits(RuleBasedStateMachine):
                 changed = change(side)
                 if saves and changed:
                     side.save(*changed)
-            except InvalidInputError:
+            except (ConflictError, InvalidInputError, MissingReferenceError, NotFoundError):
                 assert not self.track_changes
                 assert self.has_skipped_update, "a careful user was refused"
                 self.is_excused = True

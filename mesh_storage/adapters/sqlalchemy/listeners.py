@@ -75,9 +75,7 @@ class ListenerTracker:
             *_queues(engine.dispatch),
             *_queues(engine.dialect.dispatch),
         ]
-        self._checkout = engine.pool.dispatch.checkout.parent_listeners
-        self._own_checkouts = sum(_name_of(listener).startswith(_LIBRARY) for listener in self._checkout)
-        self._other_pool_queues = tuple(queue for _, queue in of_pool if queue is not self._checkout)
+        self._pool_queues = tuple(queue for _, queue in of_pool)
         self._read()
 
     def current(self) -> Listeners:
@@ -86,8 +84,7 @@ class ListenerTracker:
         SQLAlchemy does not announce new listeners. Every repository call makes this check, so it has to be fast.
         """
         has_events = self._engine._has_events or self._dialect._has_events or _CONNECTION_CLASS.get("_has_events")  # pyright: ignore[reportPrivateUsage]
-        # A pool has no such flag. Its class may have the library's own listener from `models/alembic_hooks.py`.
-        if not has_events and len(self._checkout) == self._own_checkouts and not any(self._other_pool_queues):
+        if not has_events and not any(self._pool_queues):  # A pool has no such flag.
             return _NO_LISTENERS
         listeners, empty, used, copies = self._snapshot
         return self._read() if any(empty) or used != copies else listeners

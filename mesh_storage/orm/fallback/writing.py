@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.mutable import MutableBase
 from sqlalchemy.orm import InstanceState, Session, make_transient
 from sqlalchemy.orm.attributes import flag_modified, instance_dict, set_committed_value
 from sqlalchemy.orm.exc import StaleDataError
@@ -333,7 +333,8 @@ def _make_none_explicit(entity: Any) -> None:
 
 def _set_loaded(entity: Any, name: str, value: Any) -> None:
     # A SQLAlchemy `Mutable` value notifies its parent object of changes only if it was assigned with `setattr`.
-    if isinstance(value, MutableBase):
+    # Its module is not imported here, because that adds a listener to all mappers.
+    if (mutable := sys.modules.get("sqlalchemy.ext.mutable")) and isinstance(value, mutable.MutableBase):
         setattr(entity, name, value)
     set_committed_value(entity, name, value)
 

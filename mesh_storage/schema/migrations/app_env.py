@@ -15,7 +15,8 @@ import sqlalchemy
 import sqlalchemy.exc
 from pydantic import SecretStr
 
-from mesh_storage.adapters.alembic import get_command, get_options, nested_in
+from mesh_storage.adapters.alembic import get_command, get_options
+from mesh_storage.adapters.alembic_lock import claim_environment, nested_in
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
 from mesh_storage.models import alembic_hooks, name_collisions, table_names
 from mesh_storage.schema import deploy
@@ -105,6 +106,7 @@ def run_migrations(
     """
     url = as_secret(url)
     alembic_hooks.register()
+    context = claim_environment(context)
     config = context.config
     on_command_line = config.cmd_opts is not None
     if on_command_line and config.config_file_name and config.file_config.has_section("loggers"):
@@ -199,7 +201,7 @@ class _Environment:
         with database_choice.opened(self._context.config, url, settings) as server:
             require_session(server)
             if server.embedded is not None:
-                with nested_in(self._migration):
+                with nested_in(self._context):
                     deploy.ensure(server)
             with runner.migration_lock(server.connect) as check_lock, _translated_timeouts():
 
@@ -235,7 +237,7 @@ class _Environment:
 
     def _upgrade_library(self, connection: sqlalchemy.Connection, *check_lock: Callable[[], object]) -> None:
         if self._needs_library_upgrade(connection):
-            with nested_in(self._migration):
+            with nested_in(self._context):
                 library_upgrade.run(connection, *check_lock)
 
     def _check_table_names(self, namespace: str | None = None) -> None:

@@ -1,0 +1,103 @@
+"""Importing the library changes nothing in Alembic or SQLAlchemy, and threads can still migrate safely."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from alembic import command
+from alembic.runtime.environment import EnvironmentContext
+
+from mesh_storage import schema
+from tests.schema.alembic_environment import Environment
+from tests.support.schema_helpers import rows
+
+COMPARISON = """
+import gc, inspect, sys
+import sqlalchemy as sa, sqlalchemy.ext.asyncio, sqlalchemy.dialects.postgresql.psycopg
+from sqlalchemy import orm
+{first}
+
+def describe():
+    modules = [module for name, module in sys.modules.items() if name.partition(".")[0] == "alembic"]
+    classes = {{item for module in modules for item in vars(module).values() if inspect.isclass(item)}}
+    found = {{
+        (owner, name): item for owner in classes if owner.__module__.startswith("alembic")
+        for name, item in vars(owner).items() if inspect.isfunction(item)
+    }}
+    for target in sa.Pool, sa.Engine, sa.Dialect, sa.Table, sa.Column, sa.MetaData, orm.Session, orm.Mapper:
+        dispatch = target.dispatch
+        for name in dispatch._event_names:
+            found[target, name] = [*getattr(dispatch, name)._clslevel.get(target, ())]
+    return found | {{"gc": gc.get_threshold(), "finders": [*sys.meta_path]}}
+
+before = describe()
+from mesh_storage import MeshStorage, Node, aio, models, schema
+after = describe()
+assert not (changed := [key for key in before if before[key] != after[key]]), changed
+"""
+MEETING = """
+from alembic import context
+from mesh_storage import schema
+from {module} import barrier, metadata
+
+barrier.wait(60)
+schema.run_migrations(context, metadata)
+"""
+PLAIN = """
+from alembic import context
+
+script = context.script
+for step in context.config.attributes["steps"]:
+    step()
+assert context.script is script
+"""
+
+
+@pytest.mark.parametrize("first", ["", "import alembic.autogenerate, alembic.command"], ids=["alone", "after Alembic"])
+def test_import_changes_no_class_of_alembic_and_no_global_listener(first):
+    program = [sys.executable, "-c", COMPARISON.format(first=first)]
+    process = subprocess.run(program, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr
+
+
+def test_migration_leaves_alembic_unchanged(mesh_storage_url, tmp_path):
+    before = dict(vars(EnvironmentContext))
+    schema.upgrade(mesh_storage_url)
+    environment = Environment(tmp_path)
+    environment.revise("1 / 0")
+    with pytest.raises(ZeroDivisionError):
+        environment.upgrade(mesh_storage_url)
+    assert dict(vars(EnvironmentContext)) == before
+
+
+def test_commands_that_start_together_migrate_their_own_databases(mesh_storage_databases, tmp_path, monkeypatch):
+    environment = Environment(tmp_path)
+    environment.revise("op.execute('CREATE TABLE seeds AS SELECT current_database()::text')")
+    (tmp_path / "env.py").write_text(MEETING.format(module=__name__))
+    monkeypatch.setitem(globals(), "barrier", threading.Barrier(3))
+    monkeypatch.setitem(globals(), "metadata", environment.metadata)
+    with ExitStack() as stack, ThreadPoolExecutor(3) as threads:
+        urls = [stack.enter_context(mesh_storage_databases.fresh()) for _ in range(3)]
+        list(threads.map(environment.upgrade, urls))
+        for url in urls:
+            assert rows(url, "TABLE seeds") == rows(url, "SELECT current_database()::text")
+
+
+def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url, tmp_path):
+    environment = Environment(tmp_path)
+    (tmp_path / "env.py").write_text(PLAIN)
+    with ThreadPoolExecutor(1) as threads:
+        upgrades = []
+
+        def start_upgrade():
+            upgrades.append(threads.submit(schema.upgrade, mesh_storage_url))
+            with pytest.raises(TimeoutError):
+                upgrades[0].result(1)
+
+        command.current(environment.config(steps=[start_upgrade]))
+        upgrades[0].result(60)
