@@ -10,22 +10,25 @@ import inspect
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
-from types import FrameType
 from typing import Any
 
 _LOCK = threading.RLock()
+_replaced: list[Any] = []
+"""The values of `EnvironmentContext.__enter__` before each acquisition of the lock. The first is Alembic's own."""
 _POLL_INTERVAL_S = 0.05
 
 
 @contextmanager
 def lock_environments() -> Generator[None]:
     """Let the block run an Alembic command, after the commands that other threads have already started."""
-    if _find_script(inspect.currentframe()) is None:
-        # A plain env.py takes no lock, so only its thread's stack shows that it is running.
-        while any(map(_find_script, sys._current_frames().values())):  # pyright: ignore[reportPrivateUsage]
-            time.sleep(_POLL_INTERVAL_S)
+    from alembic.runtime.migration import MigrationContext
+    from alembic.script import ScriptDirectory
+
+    if _find_script() is None:
+        _wait_for_threads_in(ScriptDirectory.run_env, MigrationContext.run_migrations)
     with _excluding_other_threads():
         yield
 
@@ -33,8 +36,9 @@ def lock_environments() -> Generator[None]:
 def claim_environment(context: Any) -> Any:
     """From an `env.py`, take the lock until the command ends, and return this thread's replacement for `context`."""
     from alembic.runtime.environment import EnvironmentContext
+    from alembic.runtime.migration import MigrationContext
 
-    if (script := _find_script(inspect.currentframe())) is None:
+    if (script := _find_script()) is None:
         return context
     environment = getattr(context, "_proxy", None)
     if environment is None or environment.script is not script:
@@ -42,6 +46,7 @@ def claim_environment(context: Any) -> Any:
         environments = (item for item in gc.get_objects() if type(item) is EnvironmentContext)
         environment = next(item for item in environments if getattr(item, "script", None) is script)
     _lock_until_exit(environment)
+    _wait_for_threads_in(MigrationContext.run_migrations)
     return environment.__enter__()
 
 
@@ -63,17 +68,18 @@ def _excluding_other_threads() -> Generator[None]:
     from alembic.runtime.environment import EnvironmentContext
 
     with _LOCK:
-        enter = EnvironmentContext.__enter__
-
-        def wait_and_enter(environment: Any) -> Any:
-            _lock_until_exit(environment)
-            return enter(environment)
-
-        type.__setattr__(EnvironmentContext, "__enter__", wait_and_enter)
+        _replaced.append(EnvironmentContext.__enter__)
+        type.__setattr__(EnvironmentContext, "__enter__", _wait_and_enter)
         try:
             yield
         finally:
-            type.__setattr__(EnvironmentContext, "__enter__", enter)
+            type.__setattr__(EnvironmentContext, "__enter__", _replaced.pop())
+
+
+def _wait_and_enter(environment: Any) -> Any:
+    with _LOCK:
+        _lock_until_exit(environment)
+        return (_replaced[0] if _replaced else type(environment).__enter__)(environment)
 
 
 def _lock_until_exit(environment: Any) -> None:
@@ -92,10 +98,25 @@ def _lock_until_exit(environment: Any) -> None:
     environment._remove_proxy = remove_and_unlock
 
 
-def _find_script(frame: FrameType | None) -> object:
-    """Return the `ScriptDirectory` whose `env.py` is running in a call stack, if any."""
+def _wait_for_threads_in(*functions: Any) -> None:
+    """Wait until no other thread runs one of these functions. A plain `env.py` takes no lock, so only this shows it."""
+    codes = {function.__code__ for function in functions}
+    while True:
+        stacks = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
+        del stacks[threading.get_ident()]
+        if not any(frame.f_code in codes for top in stacks.values() for frame, _ in traceback.walk_stack(top)):
+            return
+        time.sleep(_POLL_INTERVAL_S)
+
+
+def _find_script() -> object:
+    """Return the `ScriptDirectory` whose `env.py` this thread is running, if any."""
     from alembic.script import ScriptDirectory
 
-    while frame is not None and frame.f_code is not ScriptDirectory.run_env.__code__:
-        frame = frame.f_back
-    return frame and frame.f_locals["self"]
+    tops = [inspect.currentframe()]
+    # The stack of a function in `run_sync` ends at its greenlet.
+    caller = sys.modules["greenlet"].getcurrent() if "greenlet" in sys.modules else None
+    while caller is not None and (caller := caller.parent) is not None:
+        tops.append(caller.gr_frame)
+    frames = (frame for top in filter(None, tops) for frame, _ in traceback.walk_stack(top))
+    return next((frame.f_locals["self"] for frame in frames if frame.f_code is ScriptDirectory.run_env.__code__), None)

@@ -27,16 +27,17 @@ from mesh_storage.models.inspection import (
 JSON: TypeAlias = Any
 """A JSON value (RFC 8259): dict with str keys, list, str, int, float, bool or None, nested up to 200 levels deep."""
 
-# These are PostgreSQL's default names, which the legacy Go service's tables already use. Each name includes all
-# columns, so that constraints on different columns never collide.
-
 
 def _name_check(constraint: Any, _table: object) -> str:
     """Return the given name of a check constraint, or else a checksum of its condition."""
-    name = constraint.name
-    return name if isinstance(name, str) else f"{zlib.crc32(str(constraint.sqltext).encode()):08x}"
+    if isinstance(constraint.name, str):
+        return constraint.name
+    condition = constraint.sqltext.compile()
+    return f"{zlib.crc32(f'{condition} {[*condition.params.values()]}'.encode()):08x}"
 
 
+# These are PostgreSQL's default names, which the legacy Go service's tables already use. Each name includes all
+# columns, so that constraints on different columns never collide.
 NAMING_CONVENTION: dict[str, Any] = {
     "pk": "%(table_name)s_pkey",
     "uq": "%(table_name)s_%(column_0_N_name)s_key",

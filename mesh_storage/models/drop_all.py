@@ -16,4 +16,6 @@ def drop_revision(_metadata: sa.MetaData, connection: sa.Connection, tables: Seq
     """
     if {table.fullname for table in tables}.issuperset(GO_TABLES):
         names = ", ".join((*LOG_TABLES, REVISION_TABLE, VERSION_TABLE))
-        connection.execute(sa.text(f"DROP TABLE IF EXISTS {names}"))
+        # If `nodes` is still there, the tables were dropped in another schema.
+        drop = f"IF to_regclass('nodes') IS NULL THEN DROP TABLE IF EXISTS {names}; END IF"
+        connection.execute(sa.text(f"DO $$ BEGIN {drop}; END $$"))

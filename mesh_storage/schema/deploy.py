@@ -212,7 +212,6 @@ def upgrade(url: str | Settings | None = None, revision: str = "head") -> None:
     """
     url = as_secret(url)
     with opened(url) as server:
-        template_guard.check(server.connect.get("dbname"))
         upgrade_server(server, revision)
 
 
@@ -230,6 +229,8 @@ def run(name: Literal["upgrade", "downgrade"], server: Server, revision: str, *,
     from alembic.util import CommandError
 
     require_session(server)
+    if not is_silent:  # Opening a bundled server is not a migration that anyone has asked for.
+        template_guard.check(server.connect.get("dbname"))
     logger.info("deploying the schema", extra={"event": "deploy", "server": server.kind, "revision": revision})
     config = alembic_config(server.connect)
     config.attributes["is_silent"] = is_silent

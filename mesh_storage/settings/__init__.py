@@ -20,8 +20,6 @@ from pydantic.json_schema import WithJsonSchema
 from pydantic_core import PydanticCustomError
 from pydantic_settings import (
     BaseSettings,
-    DotEnvSettingsSource,
-    EnvSettingsSource,
     PydanticBaseSettingsSource,
     SettingsConfigDict,
 )
@@ -35,7 +33,7 @@ SslMode = Literal["disable", "allow", "prefer", "require", "verify-ca", "verify-
 """The values of libpq's `sslmode`."""
 SSL_MODES: tuple[SslMode, ...] = get_args(SslMode)
 
-ENV_PREFIX = "MESH_STORAGE_"
+ENV_PREFIX = env_vars.PREFIX
 _URL_IN = {"host": re.compile("://|[^,]@"), "database": re.compile("://")}
 """Patterns that detect part of a URL in the `host` or `database` setting.
 
@@ -54,18 +52,9 @@ def _list_names(field: FieldInfo) -> list[str]:
     return [name for name in (alias.choices if isinstance(alias, AliasChoices) else [alias]) if isinstance(name, str)]
 
 
-def _list_aliases(model: type[BaseSettings]) -> set[str]:
-    return {name for field in model.model_fields.values() for name in _list_names(field)}
-
-
-def _use_aliases(model: type[BaseSettings], values: dict[str, Any]) -> dict[str, Any]:
+def _use_aliases(aliases: dict[str, list[str]], values: dict[str, Any]) -> dict[str, Any]:
     """Put each value under the first alias of its field. Pydantic would ignore the field's name. Later values win."""
-    first = {
-        name: aliases[0]
-        for own, field in model.model_fields.items()
-        if (aliases := _list_names(field))
-        for name in (own, *aliases)
-    }
+    first = {name: others[0] for own, others in aliases.items() if others for name in (own, *others)}
     return {first.get(name, name): value for name, value in values.items()}
 
 
@@ -78,20 +67,15 @@ class _Checked(BaseSettings):
 
     def __init__(self, **values: Any) -> None:
         model = type(self)
-        aliases = _list_aliases(model)
-        known = set(model.model_fields)
-        problem = env_vars.unknown(values, known | aliases)
+        aliases = {name: _list_names(field) for name, field in model.model_fields.items()}
+        problem = env_vars.unknown(values, {*aliases}.union(*aliases.values()))
         if problem is None:
             prefix = values.get("_env_prefix", model.model_config.get("env_prefix", ENV_PREFIX)).upper()
             files = values.pop("_env_file", model.model_config.get("env_file"))
             try:
-                merged: dict[str, Any] = env_vars.read(known, prefix, files)
-                if aliases:
-                    found = DotEnvSettingsSource(model, env_file=files)() | EnvSettingsSource(model)()
-                    merged |= {name: value for name, value in found.items() if name in aliases and value}
-                    values = _use_aliases(model, values)
-                    merged = _use_aliases(model, merged)
-                super().__init__(**merged | values, _env_file=None)
+                super().__init__(
+                    **_use_aliases(aliases, env_vars.read(aliases, prefix, files) | values), _env_file=None
+                )
             except ConfigurationError as error:
                 problem = str(error)
             except ValidationError as error:
@@ -103,7 +87,7 @@ class _Checked(BaseSettings):
         if problem is not None:
             # Raise outside the exception handler, and clear the local variables first, because the values contain
             # passwords.
-            values = merged = found = {}
+            values = {}
             raise ConfigurationError(problem)
 
 

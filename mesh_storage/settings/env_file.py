@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import os
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 from mesh_storage.adapters.dotenv import parse_line
@@ -26,19 +27,22 @@ _SHELL_SYNTAX = re.compile(r"\\\$|\$\([^)]*\)|\$\{[^}:]*:[^}-]|\$([A-Za-z_]\w*)"
 This includes escaped dollar signs, command substitution, unsupported forms of `${...}`, and `$NAME` without braces.
 `$NAME` is treated as shell syntax only if a variable with that name exists.
 """
+_ASSIGNMENT = re.compile(r"""^[^#=\n]+=[ \t]*(?:"(?:\\.|[^"\\])*"|'[^']*')?.*""", re.MULTILINE)
+"""Matches an assignment, whose quoted value may span several lines."""
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 
-def read(path: str | os.PathLike[str], prefix: str) -> dict[str, str]:
-    """Return the file's variables that start with `prefix` (case-insensitive), or an empty dict if there is no file.
+def read(path: str | os.PathLike[str], prefix: str | None, names: Collection[str] = ()) -> dict[str, str]:
+    """Return the file's variables that have `prefix` or one of the `names`, in any case. A missing file has none.
 
     Raises:
-        ConfigurationError: The file is unreadable, or a line that contains the prefix cannot be parsed. The message
+        ConfigurationError: The file is unreadable, or a line that mentions one cannot be parsed. The message
             never includes a value.
     """
     file = Path(path).expanduser()
+    choices = [rf"(?<!\w){re.escape(name)}(?![\w.-])" for name in names] + ([re.escape(prefix)] if prefix else [])
     try:
-        variables = _lines(_text(file.read_bytes()), prefix)
+        variables = _lines(_text(file.read_bytes()), re.compile("|".join(choices), re.IGNORECASE))
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         return {}
     except UnicodeError:
@@ -65,17 +69,17 @@ def _text(content: bytes) -> str:
     return text
 
 
-def _lines(text: str, prefix: str) -> dict[str, str]:
+def _lines(text: str, wanted: re.Pattern[str]) -> dict[str, str]:
     variables: dict[str, str] = {}
     lines = _LINE_END.split(text)
     for number, line in enumerate(lines, 1):
-        if prefix not in line.upper() or line.lstrip().startswith("#"):
+        if not wanted.search(line) or line.lstrip().startswith("#"):
             continue
         # Parse one line at a time, so that an unclosed quote cannot swallow the following lines.
         name, value = parse_line(line)
         if name is None or not _NAME.fullmatch(name):
             raise _UnreadableError(f"line {number} is not NAME=VALUE; a comment begins with #")
-        if not name.upper().startswith(prefix):
+        if not wanted.match(name):
             continue  # This is an unrelated variable that only mentions the prefix.
         if value is None:
             # As in a shell and in Docker Compose, a name without a value keeps the variable's existing value.
@@ -83,10 +87,12 @@ def _lines(text: str, prefix: str) -> dict[str, str]:
                 raise _UnreadableError(f"line {number} is not NAME=VALUE: it gives no value")
             continue
         quote = _get_quote(line)
-        if quote not in ("'", '"') and re.search(rf"\s{prefix}", value, re.IGNORECASE):
+        if quote not in ("'", '"') and re.search(rf"\s(?:{wanted.pattern})", value, re.IGNORECASE):
             raise _UnreadableError(f"line {number} mentions two settings; put each setting on a separate line")
         if "$" in value and quote != "'":
-            value = _expand(value, lines[: number - 1])
+            earlier = _ASSIGNMENT.findall("\n".join(lines[: number - 1]))
+            _check_references(value, earlier, f"line {number}")
+            value = _expand(value, earlier)
         if _CONTROL.search(value):
             raise _UnreadableError(
                 f"line {number} has a control character or a backslash escape for one; put the value in single quotes"
@@ -99,25 +105,27 @@ def _get_quote(line: str) -> str:
     return line.partition("=")[2].lstrip()[:1]
 
 
-def _expand(value: str, earlier: list[str]) -> str:
-    """Expand the `${NAME}` references in the value of the line that follows the `earlier` lines, as a shell would."""
-    line = f"line {len(earlier) + 1}"
+def _check_references(value: str, earlier: list[str], line: str) -> None:
+    """Reject a setting's value that `_expand` would not expand as a shell does, or that refers to no variable."""
     has_deep_nesting = "${" in _REFERENCE.sub("", value) and _REFERENCE.search(value)
     if has_deep_nesting or any(not match[1] or _look_up(match[1], earlier) for match in _SHELL_SYNTAX.finditer(value)):
         raise _UnreadableError(
             f"{line} has a dollar sign in a form that only a shell can expand; write ${{NAME}} for a variable, "
             "or put the value in single quotes to use it literally"
         )
-
-    def replace(reference: re.Match[str]) -> str:
-        found = _look_up(reference[1], earlier)
-        if not found and reference[2] is None:
+    for reference in _REFERENCE.finditer(value):
+        if _look_up(reference[1], earlier):
+            continue
+        if reference[2] is None:
             raise _UnreadableError(
                 f"{line} has a ${{...}} that names no variable; put the value in single quotes to use it literally"
             )
-        return found or _expand(reference[2], earlier)
+        _check_references(reference[2], earlier, line)
 
-    return _REFERENCE.sub(replace, value)
+
+def _expand(value: str, earlier: list[str]) -> str:
+    """Expand the `${NAME}` references in a value that follows the `earlier` assignments, as a shell would."""
+    return _REFERENCE.sub(lambda match: _look_up(match[1], earlier) or _expand(match[2] or "", earlier), value)
 
 
 def _look_up(name: str, lines: list[str]) -> str | None:

@@ -6,7 +6,7 @@ import difflib
 import logging
 import os
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from mesh_storage.settings import env_file
 
 logger = logging.getLogger("mesh_storage")
 
+PREFIX = "MESH_STORAGE_"
 _TEST_PREFIX = "TEST_"
 """The prefix, after `MESH_STORAGE_`, of the variables that configure `mesh_storage.testing`."""
 _KUBERNETES_VARIABLE = re.compile(
@@ -26,36 +27,49 @@ See "Discovering services" in the Kubernetes manual.
 """
 
 
-def read(known: Collection[str], prefix: str, files: str | Path | Sequence[str | Path] | None) -> dict[str, str]:
-    """Return the settings from the environment variables and the `.env` files.
+def read(
+    aliases: Mapping[str, Sequence[str]], prefix: str, files: str | Path | Sequence[str | Path] | None
+) -> dict[str, str]:
+    """Return the settings from the environment variables and the `.env` files. `aliases` has a key for each setting.
 
     Environment variables take precedence over the files, and empty values are ignored. Variables that have the prefix
     but do not match a setting are ignored with a warning.
     """
+    # Later names take precedence.
+    settings = {
+        name.upper(): setting for setting, others in aliases.items() for name in (prefix + setting, *reversed(others))
+    }
+    # An application's own prefix may also be that of variables which are no concern of the library.
+    own_prefix = prefix if prefix == PREFIX else None
     variables: dict[str, str] = {}
     for file in [files] if isinstance(files, (str, Path)) else files or ():
-        variables |= env_file.read(file, prefix)
+        variables |= env_file.read(file, own_prefix, settings)
     # If a variable exists in both uppercase and lowercase, the uppercase variable wins.
-    environment = sorted(os.environ.items(), reverse=True)
-    variables |= {
-        name.upper(): value for name, value in environment if value.strip() and name.upper().startswith(prefix)
-    }
-    prefixed = {
-        name.removeprefix(prefix): value
-        for name, value in variables.items()
-        if value.strip() and not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
-    }
-    unknown_names = sorted(name for name in prefixed if _is_unknown(name, known))
-    if unknown_names and prefix:
-        _warn(tuple(unknown_names), frozenset(known), prefix)
-    return {name.lower(): value for name, value in prefixed.items() if name.lower() in known}
+    environment = {name.upper(): value for name, value in sorted(os.environ.items(), reverse=True) if value.strip()}
+    values: dict[str, str] = {}
+    unknown_names: set[str] = set()
+    for source in (variables, environment):
+        given = {
+            name: value
+            for name, value in source.items()
+            if (name.startswith(prefix) or name in settings)
+            and value.strip()
+            and not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
+        }
+        values |= {setting: given[name] for name, setting in settings.items() if name in given}
+        unknown_names |= {name.removeprefix(prefix) for name in given.keys() - settings.keys()}
+    if prefix and (names := sorted(name for name in unknown_names if _is_unknown(name, aliases))):
+        _warn(tuple(names), frozenset(aliases), prefix)
+    return values
 
 
 def misnamed_url(known: Collection[str], prefix: str) -> str | None:
     """Find an environment variable that has the prefix and contains a PostgreSQL URL, but is not a known setting.
 
-    Returns the variable's name, or None if there is no such variable.
+    Returns the variable's name, or None if there is none. With another prefix, the library's own URL also counts.
     """
+    if prefix != PREFIX and os.environ.get(f"{PREFIX}URL", "").strip():
+        return f"{PREFIX}URL"
     for name, value in sorted(os.environ.items()):
         setting = name.upper().removeprefix(prefix)
         if name.upper().startswith(prefix) and _is_unknown(setting, known) and value.strip().startswith("postgres"):

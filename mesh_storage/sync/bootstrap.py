@@ -119,9 +119,10 @@ def _open_embedded(settings: Settings, *, create: bool, space: int) -> EmbeddedS
         if rest not in ("", "//"):
             raise ConfigurationError("invalid setting 'url': nothing may follow memory:; use embedded: with a path")
         return EmbeddedServer.temporary(space=space)
-    if settings.url is None and (misnamed := env_vars.misnamed_url(Settings.model_fields, "MESH_STORAGE_")):
+    prefix = settings.model_config.get("env_prefix", "").upper()
+    if settings.url is None and (misnamed := env_vars.misnamed_url(type(settings).model_fields, prefix)):
         raise ConfigurationError(
-            f"'{misnamed}' looks like a database URL but is not a known setting; rename it to MESH_STORAGE_URL"
+            f"'{misnamed}' looks like a database URL but is not a known setting; rename it to {prefix}URL"
         )
     if settings.url is None and create and not (home := default_home()).exists():
         logger.warning(

@@ -11,8 +11,9 @@ distributed as a single-node Citus cluster, which requires Citus on the server a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from importlib.util import find_spec
+from typing import Any
 
 from mesh_storage.util.extras import describe_extra
 
@@ -80,17 +81,29 @@ class _Template:
     databases: Databases | None = None
 
 
+def _use_template(prepare: Prepare | None) -> None:
+    _Template.prepare = prepare
+    if _Template.databases is not None:
+        _Template.databases.use(prepare)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Generator[None, Any]:
+    """Follow a new override at once, because the session fixtures beside it are set up before those of a module."""
+    outcome = yield
+    if fixturedef.argname == "mesh_storage_prepare" and outcome.excinfo is None:
+        _use_template(outcome.get_result())
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _mesh_storage_template(mesh_storage_prepare: Prepare | None) -> None:
-    _Template.prepare = mesh_storage_prepare
+    _use_template(mesh_storage_prepare)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _mesh_storage_module_template(mesh_storage_prepare: Prepare | None) -> None:
     # A fixture of the session sees only the override that applies to the first test.
-    _Template.prepare = mesh_storage_prepare
-    if _Template.databases is not None:
-        _Template.databases.use(mesh_storage_prepare)
+    _use_template(mesh_storage_prepare)
 
 
 @pytest.fixture(scope="session")

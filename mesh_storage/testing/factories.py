@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast, overload
 
 import factory
 import sqlalchemy as sa
@@ -57,7 +58,7 @@ class AggregateFactory(factory.Factory[M]):
     def create(cls, *, uow: AsyncUnitOfWork, **attributes: Any) -> Coroutine[Any, Any, M]: ...
     @classmethod
     def create(cls, *, uow: Any = None, **attributes: Any) -> M | Coroutine[Any, Any, M]:
-        """Build an object and store it through the unit of work. A synchronous hook may omit `uow`."""
+        """Build an object and store it through the unit of work. A hook may omit `uow`."""
         stored: M | Coroutine[Any, Any, M] = _run_in(uow, partial(super().create, **attributes))
         return stored
 
@@ -79,14 +80,8 @@ class AggregateFactory(factory.Factory[M]):
 
     @classmethod
     def _create(cls, model_class: type[M], *args: Any, uow: Any = None, **kwargs: Any) -> M:
-        steps = cls.store(uow or _get_unit(), model_class(*args, **kwargs))
-        result: Any = None
-        try:
-            while True:
-                result = _wait(steps.send(result))
-        except StopIteration as end:
-            stored: M = end.value
-            return stored
+        stored: M = _run_steps(cls.store(uow or _get_unit(), model_class(*args, **kwargs)))
+        return stored
 
     @classmethod
     def _build(cls, model_class: type[M], *args: Any, uow: object = None, **kwargs: Any) -> M:
@@ -99,32 +94,51 @@ class AggregateFactory(factory.Factory[M]):
         if create and results:
             for result in results.values():
                 _wait(result)
-            has_repository = inspect.getattr_static(cls, "store") is vars(AggregateFactory)["store"]
-            if (has_repository or isinstance(instance, Route)) and sa.inspect(instance).modified:
-                _wait(_get_unit().repository(type(instance)).update(instance))
+            # The other factories of the library store values, not objects.
+            has_repository = not isinstance(
+                instance, (ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry)
+            )
+            if (
+                has_repository
+                and (state := sa.inspect(instance, raiseerr=False))
+                and state.modified
+                and state.has_identity
+            ):
+                _run_steps(_write(_get_unit(), "update", instance))
 
     @classmethod
     def store(cls, uow: Any, entity: M) -> Steps:
         """Add an object to its model's repository. An override is a generator that yields its repository calls."""
-        parents = _replace_parents(entity) if isinstance(entity, (Node, Route)) else {}
-        stored = yield uow.repository(type(entity)).add(entity)
-        for name, parent in parents.items():
-            set_committed_value(stored, name, parent)
-        return stored
+        return (yield from _write(uow, "add", entity))
 
 
-def _replace_parents(entity: Node | Route) -> dict[str, Any]:
-    """Replace stored parents by their keys and return them. Without tracking, `add` rejects a node's relationships."""
+def _write(uow: Any, method: str, entity: Any) -> Steps:
+    """Add or update an object, after the parents of a node or a route that were only built."""
     parents: dict[str, Any] = {}
-    for relationship in entity.__mapper__.relationships:
-        parent: Any = entity.__dict__.get(relationship.key)
-        if parent is not None and relationship.direction is MANYTOONE and sa.inspect(parent).has_identity:
-            parents[relationship.key] = parent
-            delattr(entity, relationship.key)
-            originals_of(sa.inspect(entity)).pop(relationship.key, None)
-            for link in find_links(relationship):
-                setattr(entity, link.own_name, getattr(parent, link.related_name))
-    return parents
+    if isinstance(entity, (Node, Route)):
+        for relationship in entity.__mapper__.relationships:
+            parent: Any = entity.__dict__.get(relationship.key)
+            if parent is not None and relationship.direction is MANYTOONE:
+                parents[relationship.key] = parent
+                delattr(entity, relationship.key)  # Without tracking, their repositories reject relationships.
+                originals_of(sa.inspect(entity)).pop(relationship.key, None)
+                if not sa.inspect(parent).has_identity:
+                    yield from _write(uow, "add", parent)
+                for link in find_links(relationship):
+                    setattr(entity, link.own_name, getattr(parent, link.related_name))
+    stored = yield getattr(uow.repository(cast("Any", entity).__class__), method)(entity)
+    for name, parent in parents.items():
+        set_committed_value(stored, name, parent)
+    return stored
+
+
+def _run_steps(steps: Steps) -> Any:
+    result: Any = None
+    try:
+        while True:
+            result = _wait(steps.send(result))
+    except StopIteration as end:
+        return end.value
 
 
 def _get_unit() -> Any:
@@ -143,7 +157,10 @@ def _run_in(uow: Any, work: Callable[..., Any]) -> Any:
         finally:
             _unit.reset(token)
 
-    return greenlet_spawn(run) if uow is not None and inspect.iscoroutinefunction(uow.commit) else run()
+    if not inspect.iscoroutinefunction((uow or _get_unit()).commit):
+        return run()
+    # Sub-factories and synchronous hooks are in a greenlet already, but a hook that is a coroutine is not.
+    return run() if uow is None and sys.modules["greenlet"].getcurrent().parent else greenlet_spawn(run)
 
 
 def _wait(result: Any) -> Any:

@@ -9,7 +9,7 @@ from alembic.config import Config
 
 from mesh_storage import ConfigurationError, MeshStorage, Node, SchemaMismatchError, schema
 from mesh_storage.models import Base
-from mesh_storage.models.table_names import TABLES
+from mesh_storage.models.table_names import GO_TABLES, TABLES
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import execute, rows
 
@@ -59,7 +59,11 @@ def test_project_needs_no_ini_file(mesh_storage_url, tmp_path, monkeypatch):
 
 
 def test_naming_convention_accepts_unnamed_checks():
-    checks = [sa.CheckConstraint("a > 0"), sa.CheckConstraint("a < 9"), sa.CheckConstraint("a <> 5", name="gap")]
+    checks = [
+        sa.CheckConstraint(sa.column("a") != 0),
+        sa.CheckConstraint(sa.column("a") != 9),
+        sa.CheckConstraint("a <> 5", name="gap"),
+    ]
     sa.Table("racks", sa.MetaData(naming_convention=Base.metadata.naming_convention), sa.Column("a"), *checks)
     assert len({check.name for check in checks}) == 3
     assert checks[2].name == "racks_gap_check"
@@ -97,3 +101,12 @@ def test_changed_foreign_key_is_detected_in_the_default_schema(mesh_storage_url,
     assert rows(mesh_storage_url, "SELECT confdeltype FROM pg_constraint WHERE conrelid = 'racks'::regclass") == [
         ("c",)
     ]
+
+
+def test_drop_all_in_another_schema_keeps_the_revision(mesh_storage_url):
+    execute(mesh_storage_url, "CREATE SCHEMA scratch")
+    engine = engine_of(mesh_storage_url).execution_options(schema_translate_map={None: "scratch"})
+    tables = [Base.metadata.tables[name] for name in GO_TABLES]
+    Base.metadata.create_all(engine, tables)
+    Base.metadata.drop_all(engine, tables)
+    assert rows(mesh_storage_url, "TABLE mesh_revision") == [(schema.head(),)]

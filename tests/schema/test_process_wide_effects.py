@@ -101,3 +101,24 @@ def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url,
 
         command.current(environment.config(steps=[start_upgrade]))
         upgrades[0].result(60)
+
+
+IN_GREENLET = """
+import asyncio
+from alembic import context
+from sqlalchemy import MetaData
+from sqlalchemy.util import greenlet_spawn
+from mesh_storage import schema
+
+asyncio.run(greenlet_spawn(schema.run_migrations, context, MetaData()))
+"""
+
+
+def test_migration_in_a_greenlet_leaves_alembic_unchanged(mesh_storage_databases, tmp_path):
+    before = dict(vars(EnvironmentContext))
+    environment = Environment(tmp_path)
+    (tmp_path / "env.py").write_text(IN_GREENLET)
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        environment.upgrade(url)
+        assert rows(url, "TABLE mesh_revision") == [(schema.head(),)]
+    assert dict(vars(EnvironmentContext)) == before

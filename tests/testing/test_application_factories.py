@@ -102,12 +102,12 @@ def test_library_factories_accept_parents(create, mesh_storage, caplog, track_ch
 def test_coroutine_hook_receives_the_stored_object(url, mesh_storage):
     class AwaitingFactory(RackFactory):
         @factory.post_generation
-        async def fill(self, _create, uow):
-            await UnitFactory.create(uow=uow, rack_id=self.id)
+        async def fill(self, _create, _extracted):
+            await UnitFactory.create(rack_id=self.id)
 
     async def main():
         async with AsyncMeshStorage.open(url) as storage, storage.begin() as uow:
-            return await AwaitingFactory.create(uow=uow, fill=uow)
+            return await AwaitingFactory.create(uow=uow)
 
     assert asyncio.run(main()).id == mesh_storage.repository(Unit).first().rack_id
 
@@ -115,3 +115,15 @@ def test_coroutine_hook_receives_the_stored_object(url, mesh_storage):
 def test_create_without_a_unit_of_work_names_the_remedy():
     with pytest.raises(TypeError, match=r"uow.*build"):
         SiteFactory.create()
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_parent_that_was_only_built_is_stored_also_from_a_hook(create, mesh_storage, track_changes):
+    class MovingFactory(NodeFactory):
+        @factory.post_generation
+        def move(self, _create, _extracted):
+            self.mesh = MeshFactory.build(name="second")
+
+    node = create(MovingFactory.create, mesh=MeshFactory.build(), track_changes=track_changes)
+    assert mesh_storage.nodes.get(node.id, load=Node.mesh).mesh.name == "second"
+    assert mesh_storage.meshes.count() == 2

@@ -40,9 +40,32 @@ def test_explicit_migration_of_another_database_is_refused(environment, mesh_sto
                 command.upgrade(environment.config(**attributes), "head")
         with pytest.raises(ConfigurationError, match="refusing to migrate"):
             schema.upgrade(mesh_storage_url)
+        with pytest.raises(ConfigurationError, match="refusing to migrate"):
+            schema.downgrade(schema.revisions()[-2], mesh_storage_url)
 
     with databases(prepare):
         assert rows(mesh_storage_url, HAS_TABLE) == [(False,)]
+
+
+PLAIN = """
+from alembic import context
+
+with context.config.attributes["engine"].connect() as connection:
+    context.configure(connection=connection)
+    with context.begin_transaction():
+        context.run_migrations()
+"""
+
+
+def test_plain_environment_may_migrate_only_the_template(environment, mesh_storage_url):
+    def prepare(url):
+        with pytest.raises(ConfigurationError, match="refusing to migrate"):
+            command.upgrade(environment.config(engine=engine_of(mesh_storage_url)), "head")
+        command.upgrade(environment.config(engine=engine_of(url)), "head")
+
+    (environment.directory / "env.py").write_text(PLAIN)
+    with databases(prepare) as made, made.fresh() as url:
+        assert (rows(url, HAS_TABLE), rows(mesh_storage_url, HAS_TABLE)) == ([(True,)], [(False,)])
 
 
 SEEDING = """
@@ -55,6 +78,11 @@ def mesh_storage_prepare():
         with MeshStorage.open(url) as storage:
             storage.state.put("seed", b"")
     return prepare
+
+@pytest.fixture(scope="session", autouse=True)
+def shared(mesh_storage_databases):
+    with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as storage:
+        assert storage.state.count() == 1
 """
 
 

@@ -6,8 +6,11 @@ An application's `env.py` usually names its real database, whatever URL a test h
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager
+
+from sqlalchemy import Connection, Engine, event
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.postgres.connect.url import parse_url
@@ -22,11 +25,22 @@ def preparing(url: str) -> Generator[None]:
     """Restrict migrations to this database during the block."""
     outer = os.environ.get(_VARIABLE)
     os.environ[_VARIABLE] = url
+    if outer is None:
+        event.listen(Engine, "engine_connect", _check_plain_environment)
     try:
         yield
     finally:
+        if outer is None:
+            event.remove(Engine, "engine_connect", _check_plain_environment)
         del os.environ[_VARIABLE]
         os.environ.update({_VARIABLE: outer} if outer else {})
+
+
+def _check_plain_environment(connection: Connection) -> None:
+    """Check the connections of an `env.py` without `run_migrations`. The library's engines have no URL."""
+    is_migrating = hasattr(sys.modules.get("alembic.context"), "config")
+    if is_migrating and connection.dialect.name == "postgresql" and (database := connection.engine.url.database):
+        check(database)
 
 
 def get_url() -> str | None:
@@ -45,5 +59,5 @@ def check(database: object) -> None:
     if not is_allowed(database):
         raise ConfigurationError(
             f"refusing to migrate the database {database!r} while a test database is prepared; use the URL that is "
-            "passed to your prepare function"
+            "passed to your prepare function, and do not let env.py replace it"
         )
