@@ -15,7 +15,7 @@ from benchmarks.harness import charts
 from benchmarks.harness.comparison import Workload, compare
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.regression import UnsupportedWorkloadError, compare_sides, start_sides
-from benchmarks.harness.releases import PREVIOUS, extract_release
+from benchmarks.harness.releases import COMPARED, extract_release
 from benchmarks.harness.report import Report
 from benchmarks.page import RESULTS
 from benchmarks.workloads import (
@@ -27,6 +27,7 @@ from benchmarks.workloads import (
     listeners,
     long_polls,
     nodes,
+    planning,
     raft,
     single,
     startup,
@@ -48,16 +49,19 @@ def main(arguments: list[str] | None = None) -> None:
     parser = _parser()
     given = parser.parse_args(arguments)
     if given.against is None:
-        given.against = "" if given.quick and not given.regressions_only else PREVIOUS
+        given.against = "" if given.quick and not given.regressions_only else COMPARED
     rounds = given.rounds or (1 if given.quick else 7)
     workloads = {workload: module for workload, module in _find_workloads().items() if given.only in workload.name}
     if given.regressions_only and not (given.against and workloads):
         parser.error("--regressions-only has nothing to compare: check --against and --only")
     recorded = Report.from_json(RESULTS.read_text(encoding="utf-8"))  # Read it before --json replaces it.
-    report = Report(quick=given.quick, against=given.against)
+    latest, *earlier = given.against.split(",")
+    report = Report(quick=given.quick, against=latest)
+    report.earlier = [Report(quick=given.quick, against=commit) for commit in earlier]
     if given.against and workloads:
         try:
-            _compare_with_release(given, report, workloads, rounds)
+            for comparison in (report, *report.earlier):
+                _compare_with_release(given, report, comparison, workloads, rounds)
         except MissingCommitError as error:
             parser.error(f"{error}, or skip the comparison with --against ''")
     if not given.regressions_only:
@@ -69,16 +73,20 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _compare_with_release(
-    given: argparse.Namespace, report: Report, workloads: dict[Workload, str], rounds: int
+    given: argparse.Namespace, report: Report, comparison: Report, workloads: dict[Workload, str], rounds: int
 ) -> None:
-    with extract_release(given.against) as release, start_sides(release, QUICK_ROWS if given.quick else ROWS) as sides:
+    """Fill `comparison`, which is the report itself or one of its earlier comparisons."""
+    commit = comparison.against
+    with extract_release(commit) as release, start_sides(release, QUICK_ROWS if given.quick else ROWS) as sides:
         for workload, module in workloads.items():
-            with _step(report, given.json, f"{workload.name}, against {given.against}"):
+            with _step(report, given.json, f"{workload.name}, against {commit}"):
                 try:
-                    report.changes[workload.name] = compare_sides(sides, module, workload, rounds, quick=given.quick)
+                    change = compare_sides(sides, module, workload, rounds, quick=given.quick)
                 except UnsupportedWorkloadError as error:
-                    report.unsupported[workload.name] = str(error).replace(str(release), given.against)
-    print(f"{report.format_changes()}\n", flush=True)
+                    comparison.unsupported[workload.name] = str(error).replace(str(release), commit)
+                else:
+                    comparison.changes[workload.name] = change
+    print(f"{comparison.format_changes()}\n", flush=True)
 
 
 def _compare_with_baselines(given: argparse.Namespace, report: Report, workloads: list[Workload], rounds: int) -> None:
@@ -139,7 +147,7 @@ def _find_workloads() -> dict[Workload, str]:
     """Return the workloads, each with the name of its module."""
     if not direct_calls.WORKLOADS:
         print("skipping the throughput of direct calls: psycopg-pool is not installed")
-    modules = [direct_calls, single, bulk, raft, threads, versions, startup]
+    modules = [direct_calls, single, bulk, raft, threads, versions, planning, startup]
     try:
         from benchmarks.workloads import aio, application_models
     except ImportError as error:
@@ -159,10 +167,10 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--against",
-        metavar="COMMIT",
-        help=f"fail on a regression against this commit; '' to skip (default: {PREVIOUS}, or '' with --quick)",
+        metavar="COMMIT,COMMIT",
+        help=f"fail on a regression against these commits; '' to skip (default: {COMPARED}, or '' with --quick)",
     )
-    parser.add_argument("--regressions-only", action="store_true", help="run only the comparison with that commit")
+    parser.add_argument("--regressions-only", action="store_true", help="run only the comparison with those commits")
     parser.add_argument("--rounds", type=int, metavar="N", help="rounds per workload (default: 7)")
     parser.add_argument(
         "--rows",

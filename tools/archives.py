@@ -40,6 +40,8 @@ def extract(archive: tarfile.TarFile, directory: Path) -> None:
         if member.isdir():
             target.mkdir(parents=True, exist_ok=True)
             continue
+        if member.issym() and member.name == "mesh_storage/alembic":  # Only an editable install needs this link.
+            continue
         source = archive.extractfile(member) if member.isfile() else None
         if source is None:
             raise tarfile.TarError(f"archive member {member.name!r} is not a regular file or a directory")

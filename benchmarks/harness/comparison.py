@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median
 from typing import Annotated, NamedTuple
 
 from pydantic import Field
@@ -15,6 +15,8 @@ from pydantic import Field
 from benchmarks.harness.database import Database
 
 WARM_UP_CALLS = 20
+_FULL_SIZE = 1000
+"""Fewer calls than this are a warm-up or a quick run."""
 
 
 class Sample(NamedTuple):
@@ -165,6 +167,21 @@ def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range) -
         sums[index] = Sample(sums[index].cpu + cost.cpu, sums[index].wall + cost.wall)
         benchmark.cleanup()
     return sums
+
+
+def last_a_second(work: Round) -> Round:
+    """Return a round that repeats `work` for at least a second, and reports the average cost.
+
+    With many callers, a shorter round measures mostly how they start and finish.
+    """
+
+    def run(calls: int) -> Sample:
+        samples = [measure(work, calls)]
+        while calls >= _FULL_SIZE and sum(sample.wall for sample in samples) < 1:
+            samples.append(measure(work, calls))
+        return Sample(*map(fmean, zip(*samples, strict=True)))
+
+    return run
 
 
 def measure(work: Round, calls: int) -> Sample:

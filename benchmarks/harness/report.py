@@ -57,6 +57,8 @@ class Report:
     changes: dict[str, Change] = field(default_factory=dict)
     unsupported: dict[str, str] = field(default_factory=dict)
     """The error of each workload that the commit cannot run."""
+    earlier: list[Report] = field(default_factory=list)
+    """The comparisons with further commits."""
 
     def find_problems(self) -> list[str]:
         """Return the reasons for which the run fails."""
@@ -72,6 +74,7 @@ class Report:
         ]
         if self.unsupported and not self.changes:
             problems.append(f"{self.against} ran none of the workloads: pass another commit or '' as --against")
+        problems += (problem for report in self.earlier for problem in report.find_problems())
         if self.failures:
             problems.append(f"failed benchmarks: {'; '.join(self.failures)}")
         return problems
@@ -166,6 +169,7 @@ class Report:
             "against": self.against,
             "changes": {name: asdict(change) for name, change in self.changes.items()},
             "unsupported": self.unsupported,
+            "earlier": [json.loads(report.json()) for report in self.earlier],
         }
         return json.dumps(document, indent=2) + "\n"
 

@@ -18,7 +18,7 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool
 from sqlalchemy.sql import Executable
 
 from benchmarks.baselines import plain
-from benchmarks.harness.comparison import Baseline, Benchmark, Round, Target, Workload
+from benchmarks.harness.comparison import Baseline, Benchmark, Round, Target, Workload, last_a_second
 from benchmarks.harness.database import Database
 from benchmarks.harness.samples import CONTENT, LOG_ENTRY, encode, new_number
 from benchmarks.workloads.single import TERM, new_message, next_index
@@ -192,10 +192,10 @@ def store_message_in_tasks(database: Database) -> Generator[Benchmark]:
             in_all(executor, lambda _: store_by_library(database, calls // THREADS))
 
         yield Benchmark(
-            arena.round(by_library),
+            last_a_second(arena.round(by_library)),
             [
-                Baseline("psycopg, 8 tasks", arena.round(by_psycopg), _AGAINST_TASKS),
-                Baseline("mesh_storage, 8 threads", by_threads, _AGAINST_TASKS),
+                Baseline("psycopg, 8 tasks", last_a_second(arena.round(by_psycopg)), _AGAINST_TASKS),
+                Baseline("mesh_storage, 8 threads", last_a_second(by_threads), _AGAINST_TASKS),
             ],
         )
 

@@ -20,7 +20,7 @@ from typing import Any
 from pydantic import SecretStr
 
 from benchmarks.baselines import plain
-from benchmarks.harness.comparison import NO_TARGET, Baseline, Benchmark, Round, Target, Workload
+from benchmarks.harness.comparison import NO_TARGET, Baseline, Benchmark, Round, Target, Workload, last_a_second
 from benchmarks.harness.database import Database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.samples import CONTENT, NODE_STATE, encode, new_number
@@ -265,9 +265,12 @@ def _benchmark(
     with _address(database, delayed=delayed) as address, open_rounds(calls, address, callers) as (ours, rounds):
         for run in (ours, *rounds.values()):  # Open all connections, and prepare the statement on each of them.
             run(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
-        baselines = [Baseline(name, run, target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()]
+        lengthen = last_a_second if callers > 1 else lambda run: run
+        baselines = [
+            Baseline(name, lengthen(run), target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()
+        ]
         # Commit latency drifts during a round. Alternating all implementations exposes them equally to that drift.
-        yield Benchmark(ours, baselines, cleanup=calls.verify, alternating=len(baselines))
+        yield Benchmark(lengthen(ours), baselines, cleanup=calls.verify, alternating=len(baselines))
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
         with database.connection(autocommit=True) as connection:
             connection.execute("TRUNCATE mesh_deliveries")
