@@ -10,7 +10,7 @@ from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, Un
 from mesh_storage.models.table_names import TABLES
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.statement import Statement
-from mesh_storage.schema import table_lookup
+from mesh_storage.schema import indexes, table_lookup
 from mesh_storage.schema.migrations.compatibility import HAS_MOVED_RESULTS
 from mesh_storage.schema.privileges import api_roles
 from mesh_storage.schema.repairing import BROKEN, RECOVERED
@@ -70,14 +70,15 @@ FACTS = Statement(
         {_CHANGED},
         {_HIDDEN},
         {RECOVERED},
-        {_NODES_HAVE_POLICY}
+        {_NODES_HAVE_POLICY},
+        {indexes.MISSING}
     """,  # noqa: S608 - no user input
 )
 """Query for the server's status.
 
 The query returns whether the server is read-only, whether Citus is installed and whether API roles may exist. It also
 returns the values for the `Health` fields `transactions_left`, `broken`, `changed_collations`, `hidden_tables`,
-`recovered` and `nodes_have_policy`.
+`recovered`, `nodes_have_policy` and `missing_indexes`.
 """
 EXPOSED = Statement(api_roles.EXPOSED)
 """Query for the `Health` fields `exposed_tables` and `exposed_to`."""
@@ -188,6 +189,9 @@ class Health:
     """Whether a distributed database still stores its results on the coordinator. It does not affect `ok`."""
     nodes_have_policy: bool = False
     """Whether a row-level security policy on `nodes` admits any of the application's roles, such as a tenant's."""
+    missing_indexes: tuple[str, ...] = ()
+    """The names of the library's indexes that are missing or invalid, except those of constraints. They do not affect
+    `ok`."""
 
     @property
     def advice(self) -> tuple[str, ...]:  # noqa: C901 - one branch for each finding
@@ -207,6 +211,11 @@ class Health:
             advice.append(
                 f"missing or disabled: {', '.join(self.broken)}; as a result, versions may decrease, deliveries may "
                 "stall and changes may go unreported. Run, as the owner of the tables: mesh-storage repair"
+            )
+        if self.missing_indexes:
+            advice.append(
+                f"indexes are missing or invalid: {', '.join(self.missing_indexes)}; as a result, calls may read whole "
+                "tables. Run, as the owner of the tables: mesh-storage repair"
             )
         if self.silent_workers:
             advice.append(

@@ -43,7 +43,7 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
             started = time.perf_counter()
             (row,) = await transaction.fetch_all(health.FACTS)
             is_read_only, has_citus, may_have_api_roles, transactions_left, broken, collations, hidden, *rest = row
-            recovered, nodes_have_policy = rest
+            recovered, nodes_have_policy, missing_indexes = rest
             facts = replace(
                 facts,
                 connected=True,
@@ -68,6 +68,7 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                     oldest_release=tables.oldest_release,
                     missing_privileges=missing,
                     broken=tuple(broken) if tables.revision == facts.head else (),
+                    missing_indexes=tuple(missing_indexes) if tables.revision == facts.head else (),
                 )
                 if may_have_api_roles:
                     ((exposed, roles),) = await transaction.fetch_all(health.EXPOSED)

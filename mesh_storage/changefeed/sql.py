@@ -24,7 +24,7 @@ from mesh_storage.changefeed.library_tables import Watched, library_table
 from mesh_storage.changefeed.log_format import REPOSITORIES
 from mesh_storage.changefeed.types import WATCHABLE, Change, Entry, Watchable, name_of
 from mesh_storage.errors import CompactedError, InvalidInputError
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Plan, Row, Statement
 from mesh_storage.tables import validation
 
 LARGEST_WHOLE = 1000
@@ -114,7 +114,7 @@ class ChangeQuery:
         statement = Statement(sql)
         statement.binary = self._binary
         has_application_table = any(table.is_as_known for table in self._watched)
-        statement.by_index = not has_application_table
+        statement.plan = Plan.FREE if has_application_table else Plan.FORCED
         return statement
 
     def _with_cursor(self, log: str, changed: str, latest: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from mesh_storage.models import ConfigEntry, RoutingEntry, StateEntry
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Plan, Statement
 from mesh_storage.tables.row_loader import M
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, KeyValueStatements
 from mesh_storage.util.durations import CENTURY_S, check_duration
@@ -28,8 +28,10 @@ class ExpiringEntries(KeyValueStatements[M]):
         columns = self.columns
         returning = f"RETURNING {self._generated}"
 
-        def statement(sql: str) -> Statement:
-            return Statement(sql, value=self._kind, expected_version="bigint", ttl="interval", limit="integer")
+        def statement(sql: str, plan: Plan = Plan.ONE_ROW) -> Statement:
+            return Statement(
+                sql, plan=plan, value=self._kind, expected_version="bigint", ttl="interval", limit="integer"
+            )
 
         self.select = statement(
             f"SELECT {columns} FROM {table} WHERE key = :key AND (expires_at IS NULL OR expires_at > clock_timestamp())"
@@ -39,19 +41,21 @@ class ExpiringEntries(KeyValueStatements[M]):
         self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
         self.select_many = Statement(f"SELECT {columns} FROM {table} WHERE key = ANY(:key) AND {_LIVE}", key="text[]")
         self.version = statement(f"SELECT version FROM {table} WHERE {_FOUND}")
-        self.page = statement(f'SELECT {columns} FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C" LIMIT :limit')
-        self.all = statement(f'SELECT key, value FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C"')
-        self.count = statement(f"SELECT count(*) FROM {table} WHERE {_IN_RANGE}")
+        self.page = statement(
+            f'SELECT {columns} FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C" LIMIT :limit', Plan.LISTING
+        )
+        self.all = statement(f'SELECT key, value FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C"', Plan.LISTING)
+        self.count = statement(f"SELECT count(*) FROM {table} WHERE {_IN_RANGE}", Plan.LISTING)
         self.delete = statement(f"DELETE FROM {table} WHERE {_FOUND}")
         self.delete_expected = statement(f"DELETE FROM {table} WHERE {_EXPECTED}")
-        self.delete_range = statement(f"DELETE FROM {table} WHERE {_IN_RANGE}")
+        self.delete_range = statement(f"DELETE FROM {table} WHERE {_IN_RANGE}", Plan.LISTING)
         self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
 
         insert = f"INSERT INTO {table} AS entry (key, value, created_at, updated_at, expires_at)"
         # Citus does not accept subqueries in VALUES.
         one = "VALUES (:key, :value, clock_timestamp(), clock_timestamp(), clock_timestamp() + :ttl)"
-        self.put_expiring = statement(f"{insert} {one} {self._replacing} {returning}")
-        self.put_new = statement(f"{insert} {one} {self._replacing} WHERE {_HAS_EXPIRED} {returning}")
+        self.put_expiring = statement(f"{insert} {one} {self._replacing} {returning}", Plan.FREE)
+        self.put_new = statement(f"{insert} {one} {self._replacing} WHERE {_HAS_EXPIRED} {returning}", Plan.FREE)
         """Inserts an entry, or replaces an expired entry with the same key."""
         self.put_many_expiring = self.of_many(
             f"""

@@ -23,7 +23,7 @@ from mesh_storage.orm.criteria_cache import Bound, Rows
 from mesh_storage.orm.keyset import LIMIT, KeysetPosition, Listing
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
-from mesh_storage.postgres.statement import IDENTITIES
+from mesh_storage.postgres.statement import IDENTITIES, Plan
 from mesh_storage.postgres.types.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.tables import pagination, validation
 from mesh_storage.tables.index_access import seek_expression
@@ -230,7 +230,7 @@ class NodeListing(Listing[M]):
             rows = self.model.selected.where(*self._expressions.conditions(self.model.selected))
             counted = rows.with_only_columns(sa.true()).order_by(*self._leading).subquery()
             query = sa.select(sa.func.count()).select_from(counted)
-            self._pages[kind] = self.model.query(query, form, by_index=self._counts_by_index)
+            self._pages[kind] = self.model.query(query, form, plan=Plan.LISTING if self._counts_by_index else Plan.FREE)
         return self._pages[kind].bound({IDENTITIES: None}, form)
 
     def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
@@ -273,8 +273,8 @@ class NodeListing(Listing[M]):
         """Sort by the columns of the filter's index. Within a mesh, a name is unique without the id."""
         return rows.order_by(*self._leading, order[0]) if self._leading else rows.order_by(*order)
 
-    def _is_by_index(self) -> bool:
-        return self._by_index
+    def _choose_plan(self) -> Plan:
+        return Plan.LISTING if self._by_index else Plan.FREE
 
     def _is_plain(self) -> bool:
         return False

@@ -42,11 +42,6 @@ def _delete(table: str, key: str) -> StatementVariants:
 
 
 _ROUTES = " UNION ALL ".join(_find_children("routes", "route_id", f"{end}_node_id") for end in ("source", "target"))
-_NAMES = "SELECT DISTINCT (SELECT node_name FROM nodes WHERE node_id = given) AS name FROM unnest(:id) AS given"
-_NAMESAKES = f"""
-    SELECT node_id FROM ({_NAMES}) AS names,
-    LATERAL (SELECT node_id FROM nodes WHERE {seek("node_name", "name")} ORDER BY node_name, node_id) AS same
-"""
 
 LOCK_ROUTES = Statement(f"SELECT count(*) FROM ({_lock('routes', 'route_id', _ROUTES)}) AS locks", id="text[]")
 NODE_CASCADE = (
@@ -60,8 +55,23 @@ MESH_CASCADE = (
     Statement(_lock("nodes", "node_id", _find_children("nodes", "node_id", "mesh_id")), id="text[]"),
     LOCK_ROUTES,
 )
-LOCK_NAMESAKES = Statement(_lock("nodes", "node_id", _NAMESAKES, ", node_name"), id="text[]")
-"""Locks nodes and all others with their names, so that the last one to go knows that it is the last."""
+LOCK_NODES = Statement(_lock("nodes", "node_id", _GIVEN, ", node_name"), id="text[]")
+LOCK_NAMES = Statement(
+    """
+    SELECT pg_advisory_xact_lock(hashtext('mesh_storage.names'), bucket)
+    FROM (SELECT DISTINCT hashtext(name) & 255 AS bucket FROM unnest(:name) AS name ORDER BY 1) AS buckets
+    """,
+    name="text[]",
+)
+"""Locks names instead of their nodes. They share 256 locks, so that a transaction cannot fill the lock table."""
+CHECK_NAMESAKES = Statement(
+    f"""
+    SELECT FROM unnest(:name) AS name,
+    LATERAL (SELECT FROM nodes WHERE {seek("node_name", "name")} ORDER BY node_name LIMIT 1 FOR KEY SHARE) AS namesake
+    """,
+    name="text[]",
+)
+"""Fails under `repeatable read` if the node that seems to keep a name has been deleted since the snapshot."""
 DELETE_NODES = Statement("DELETE FROM nodes USING unnest(:id) AS given WHERE node_id = ANY(ARRAY[given])", id="text[]")
 UNUSED_KEYS = Statement(
     f"""

@@ -22,7 +22,14 @@ from sqlalchemy.sql.expression import Grouping
 from mesh_storage.adapters.sqlalchemy import cache_key, copy_parameter, dialect
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.orm.column_codecs import sendable, stored_type
-from mesh_storage.postgres.statement import IdentitiesOf, Parameters, Statement, array_parameter, check_parameter_count
+from mesh_storage.postgres.statement import (
+    IdentitiesOf,
+    Parameters,
+    Plan,
+    Statement,
+    array_parameter,
+    check_parameter_count,
+)
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
 
@@ -61,7 +68,7 @@ class _Compiled(Statement):
         binary: bool,
         writes: bool,
         of_arrays: bool,
-        by_index: bool,
+        plan: Plan,
         returned: IdentitiesOf | None,
     ) -> None:
         super().__init__(sql)
@@ -70,7 +77,7 @@ class _Compiled(Statement):
         self.tables |= {table}
         self.written = frozenset({table} if writes else ())
         self.binary = binary
-        self.by_index = by_index
+        self.plan = plan
         self.writes = writes
         self.changes_versions = writes
         self.is_callers = not of_arrays

@@ -19,7 +19,7 @@ from mesh_storage.orm.column_codecs import NUMBER, numbered_rows
 from mesh_storage.orm.criteria_cache import Bound, Query, cached
 from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.sql_aliases import internal
-from mesh_storage.postgres.statement import Row
+from mesh_storage.postgres.statement import Plan, Row
 from mesh_storage.tables import validation
 from mesh_storage.tables.index_access import look_up, seek_expression
 
@@ -115,7 +115,7 @@ class Related:
         rows = sa.select(*self._target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
         rows = rows.join(parents, sa.and_(*key_matches)).join(getattr(parent, self._relationship.key))
         rows = rows.order_by(*self._relationship.order_by or self._target.ties)
-        return self._target.query(rows, of_arrays=True, by_index=False)
+        return self._target.query(rows, of_arrays=True, plan=Plan.FREE)
 
     def _look_up(self, parents: Any) -> Query:
         """Return the query for one of the library's relationships, which all join by a single indexed column."""

@@ -26,7 +26,7 @@ from mesh_storage.orm.column_codecs import stored_type
 from mesh_storage.orm.criteria_cache import SORT_MODIFIERS, Bound, Expressions, Query, Rows, with_arrays
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo
 from mesh_storage.orm.sql_aliases import internal
-from mesh_storage.postgres.statement import IDENTITIES, Row
+from mesh_storage.postgres.statement import IDENTITIES, Plan, Row
 from mesh_storage.tables import pagination
 
 OrderBy: TypeAlias = object
@@ -253,7 +253,7 @@ class Listing(Generic[M]):
         """
         kind = self._purpose(), place and tuple(value is None for value in place)
         query = self._pages.get(kind) or self._pages.setdefault(
-            kind, self.model.query(self._page(place), self._expressions.form, by_index=self._is_by_index())
+            kind, self.model.query(self._page(place), self._expressions.form, plan=self._choose_plan())
         )
         positions = {internal("place", number): value for number, value in enumerate(place or ())}
         return query.bound({**positions, LIMIT.key: limit, IDENTITIES: None}, self._expressions.form)
@@ -267,7 +267,7 @@ class Listing(Generic[M]):
             rows = self._sort(rows, [key.ordered(has_nulls=True) for key in self._keys() if is_ordered])
             rows = rows.offset(_OFFSET) if offset else rows
             self._pages[kind] = self.model.reading(
-                rows if limit is None else rows.limit(LIMIT), form, for_update, by_index=self._is_by_index()
+                rows if limit is None else rows.limit(LIMIT), form, for_update, plan=self._choose_plan()
             )
         parameters = {LIMIT.key: limit, IDENTITIES: None}
         if offset:
@@ -320,9 +320,10 @@ class Listing(Generic[M]):
             )
         return place
 
-    def _is_by_index(self) -> bool:
-        """Return whether one index has the matching rows in sort order."""
-        return not self._expressions.order and self.model.is_keyed(self._expressions.criteria)
+    def _choose_plan(self) -> Plan:
+        """Force the plan only if one index has the matching rows in sort order."""
+        is_indexed = not self._expressions.order and self.model.is_keyed(self._expressions.criteria)
+        return Plan.LISTING if is_indexed else Plan.FREE
 
     def _is_plain(self) -> bool:
         return self._is_by_text and self.model.is_binary

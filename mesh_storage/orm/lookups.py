@@ -22,7 +22,7 @@ from mesh_storage.orm.criteria_cache import Bound
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.orm.write_values import preparer_of
-from mesh_storage.postgres.statement import IDENTITIES, Row
+from mesh_storage.postgres.statement import IDENTITIES, Plan, Row
 from mesh_storage.tables.index_access import look_up
 
 _VALUE = internal("value")
@@ -85,7 +85,7 @@ class UniqueColumn:
         self._value_class = value_class
         self._send = model.values[attribute].send
         rows = model.selected.where(_compare(column, sa.bindparam(_VALUE, type_=column.type)))
-        self._query = model.query(rows.limit(sa.literal_column("2")))
+        self._query = model.query(rows.limit(sa.literal_column("2")), plan=Plan.ONE_ROW)
 
     def encode(self, parameter: sa.BindParameter[Any]) -> Any:
         """Return the value to send, or None unless the parameter is a plain value that the column could store."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, cached_property, partial
 from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast
 from uuid import UUID
@@ -33,8 +33,9 @@ from mesh_storage.orm.column_codecs import ColumnCodec, reader, stored_type
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached
 from mesh_storage.orm.equal_children import protect_equal_children
 from mesh_storage.orm.sql_aliases import internal
-from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Row, Statement
+from mesh_storage.postgres.statement import IDENTITIES, IdentitiesOf, Identity, Plan, Row, Statement
 from mesh_storage.tables import validation
+from mesh_storage.tables.index_access import seek_key
 from mesh_storage.tables.labels import decode_labels, encode_labels
 from mesh_storage.tables.row_loader import Loader
 
@@ -135,21 +136,21 @@ class ModelInfo(Generic[M]):
         lock = self.lock(for_update)
         return rows if lock is None else rows.with_for_update(**lock)
 
-    def reading(self, rows: Rows, form: Any, for_update: ForUpdate, *, by_index: bool = True) -> Query:
+    def reading(self, rows: Rows, form: Any, for_update: ForUpdate, *, plan: Plan = Plan.FORCED) -> Query:
         """Compile a SELECT, with a row lock if `for_update` is set."""
         if not for_update:
-            return self.query(rows, form, by_index=by_index)
-        return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities, by_index=by_index)
+            return self.query(rows, form, plan=plan)
+        return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities, plan=plan)
 
     def writing(
-        self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool, by_index: bool = True
+        self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool, plan: Plan = Plan.FORCED
     ) -> Query:
         """Compile an UPDATE or DELETE, which returns the affected primary keys if `returns_keys` is true."""
         if returns_keys:
             return self.query(
-                statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys, by_index=by_index
+                statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys, plan=plan
             )
-        return self.query(statement, form, writes=True, by_index=by_index)
+        return self.query(statement, form, writes=True, plan=plan)
 
     def query(
         self,
@@ -158,7 +159,7 @@ class ModelInfo(Generic[M]):
         *,
         writes: bool = False,
         of_arrays: bool = False,
-        by_index: bool = True,
+        plan: Plan = Plan.FORCED,
         returned: IdentitiesOf | None = None,
     ) -> Query:
         """Compile a statement on the model's table.
@@ -172,7 +173,7 @@ class ModelInfo(Generic[M]):
             binary=self.is_binary,
             writes=writes,
             of_arrays=of_arrays,
-            by_index=by_index and self.is_library_table,
+            plan=plan if self.is_library_table else Plan.FREE,
             returned=returned,
         )
 
@@ -259,12 +260,13 @@ class ModelInfo(Generic[M]):
     @cached_property
     def find(self) -> Query:
         """The query that selects a row by primary key."""
-        return self.query(self.selected.where(self.has_key))
+        return self.query(self.selected.where(self.has_key), plan=Plan.ONE_ROW)
 
     def find_locked(self, for_update: ForUpdate) -> Query:
         """Return the query that selects and locks a row by primary key."""
         return cached(
-            (self, "find", for_update), lambda: self.reading(self.selected.where(self.has_key), None, for_update)
+            (self, "find", for_update),
+            lambda: self.reading(self.selected.where(self.has_key), None, for_update, plan=Plan.ONE_ROW),
         )
 
     @cached_property
@@ -295,20 +297,18 @@ class ModelInfo(Generic[M]):
 
         def make() -> Query:
             conditions = expressions.conditions(self.selected)
-            by_index = self.is_keyed(expressions.criteria)
+            plan = Plan.FORCED if self.is_keyed(expressions.criteria) else Plan.FREE
             if purpose.startswith("delete"):
                 delete = sa.delete(self.table).where(*conditions)
-                return self.writing(
-                    delete, expressions.form, returns_keys=purpose == "delete_returning", by_index=by_index
-                )
+                return self.writing(delete, expressions.form, returns_keys=purpose == "delete_returning", plan=plan)
             rows = self.selected.where(*conditions)
             if purpose == "keys":
-                return self.query(rows.with_only_columns(*self.mapper.primary_key), expressions.form, by_index=by_index)
+                return self.query(rows.with_only_columns(*self.mapper.primary_key), expressions.form, plan=plan)
             if purpose == "exists":
                 return self.query(
-                    rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form, by_index=by_index
+                    rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form, plan=plan
                 )
-            return self.query(rows.with_only_columns(sa.func.count()), expressions.form, by_index=by_index)
+            return self.query(rows.with_only_columns(sa.func.count()), expressions.form, plan=plan)
 
         return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)
 
@@ -334,14 +334,20 @@ class ModelInfo(Generic[M]):
             return tuple(key)
         return tuple(values.canonical(values.send(value)) for values, value in zip(self._keys, key, strict=True))
 
+    def where_equal(self, rows: Rows, key: Mapping[Any, Any]) -> Rows:
+        """Filter by the values of columns. If they are a library table's composite key, admit only its index."""
+        for index in LIBRARY_OBJECTS.intersection(self.table.indexes):
+            if index.unique and len(key) > 1 and {*index.columns} == key.keys():
+                return seek_key(rows, {column: key[column] for column in index.columns})
+        return rows.where(*(column == value for column, value in key.items()))
+
     def named(self, name: str, **others: str) -> Bound:
         """Return the query that finds rows by name and, optionally, by the values of other attributes."""
         values = {"name": validation.text("name", name, 255), **others}
 
         def make() -> Query:
-            return self.query(
-                self.selected.where(*(self.columns[attribute] == sa.bindparam(attribute) for attribute in values))
-            )
+            key = {self.columns[attribute]: sa.bindparam(attribute, type_=sa.Text) for attribute in values}
+            return self.query(self.where_equal(self.selected, key), plan=Plan.FORCED if others else Plan.ONE_ROW)
 
         return cached((self, "named", *others), make).bound(values)
 

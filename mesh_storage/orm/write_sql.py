@@ -17,7 +17,7 @@ from mesh_storage.orm.column_defaults import Columns, Names
 from mesh_storage.orm.criteria_cache import Bound, Expressions, Query, Rows, cached, with_arrays
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.sql_aliases import internal
-from mesh_storage.postgres.statement import IDENTITIES, Row, Statement
+from mesh_storage.postgres.statement import IDENTITIES, Plan, Row, Statement
 from mesh_storage.tables.index_access import look_up
 
 Sent: TypeAlias = dict[str, Any]
@@ -124,7 +124,10 @@ class WriteStatements:
                 condition &= ~_differs(self._columns[version], sent)
             if not names:
                 return model.query(
-                    sa.select(*self._columns.values()).where(condition), writes=True, returned=model.identities
+                    sa.select(*self._columns.values()).where(condition),
+                    writes=True,
+                    returned=model.identities,
+                    plan=Plan.ONE_ROW,
                 )
             return self._query(self._build_update(self._input(names, many=False)[1]).where(condition), many=False)
 
@@ -150,8 +153,8 @@ class WriteStatements:
             # columns that a subclass added to the table.
             kept_as_is = {column: column for column in model.table.columns if column.onupdate is not None}
             update = sa.update(model.table).where(*conditions).values(kept_as_is | columns)
-            by_index = not expressions and model.is_keyed(given.criteria)
-            return model.writing(update, given.form, returns_keys=returns_keys, by_index=by_index)
+            plan = Plan.FORCED if not expressions and model.is_keyed(given.criteria) else Plan.FREE
+            return model.writing(update, given.form, returns_keys=returns_keys, plan=plan)
 
         query = given.kept((self, "update_matching", names, tuple(expressions), returns_keys), make)
         return query.bound(self._parameters(names, [values], many=False) | {IDENTITIES: None}, given.form)
@@ -250,11 +253,13 @@ class WriteStatements:
     def _join_stored(self, source: Any, values: Mapping[str, Any], by: Names, columns: list[Any]) -> Rows:
         """Return a query that selects `columns` for each input row that has a stored row with the same key `by`."""
         # A comparison with None is rendered as IS NULL.
-        key_matches = [self._model.columns[name] == values.get(name) for name in by]
+        key = {self._model.columns[name]: values.get(name) for name in by}
         selected = self._model.selected.with_only_columns(*columns)
         if self._model.is_library_table:
-            return look_up(source, selected.where(*key_matches))
-        return selected.join_from(self._model.table, source, sa.and_(*key_matches))
+            return look_up(source, self._model.where_equal(selected, key))
+        return selected.join_from(
+            self._model.table, source, sa.and_(*(column == value for column, value in key.items()))
+        )
 
     def _build_update(self, values: Mapping[str, Any]) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
@@ -300,6 +305,7 @@ class WriteStatements:
             written.returning(*self._columns.values(), *others),
             writes=True,
             of_arrays=many,
+            plan=Plan.FORCED if many else Plan.ONE_ROW,
             returned=self._model.identities,
         )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
 from functools import cached_property
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -44,6 +45,19 @@ _CHANGES = re.compile(rb"\b(?:INSERT INTO|DELETE FROM|(?<!FOR )(?<!KEY )UPDATE) 
 _SEARCHES = re.compile(rf"\b(?:FROM|JOIN|UPDATE)\s+(?:{'|'.join(TABLES)})\b")
 
 
+class Plan(Enum):
+    """How far a statement's plan is forced with the settings of `index_plans`."""
+
+    FREE = auto()
+    """PostgreSQL chooses."""
+    FORCED = auto()
+    """The statement's index is the best one for all data."""
+    LISTING = auto()
+    """Like `FORCED`, but sorts are allowed under row-level security, where a policy's index may be better."""
+    ONE_ROW = auto()
+    """A lookup by key, which is forced only until the server caches its plan. The settings would double its cost."""
+
+
 class Numbered(NamedTuple):
     """A statement with the server's numbered placeholders (`$1`, `$2` and so on)."""
 
@@ -72,7 +86,7 @@ class Statement:
     is_reused = True
     """Whether the statement is likely to be executed again, so that a connection keeps it prepared."""
 
-    def __init__(self, sql: str, /, *, planned_by_length: bool = False, **types: str) -> None:
+    def __init__(self, sql: str, /, *, planned_by_length: bool = False, plan: Plan | None = None, **types: str) -> None:
         r"""Create a statement from SQL text, in which `\:` is a literal colon. `types` gives SQL types for parameters.
 
         By default, the planner does not see the length of array parameters, so the server can reuse one plan. Set
@@ -81,6 +95,8 @@ class Statement:
         self._text = sql
         self._types = types
         self._planned_by_length = planned_by_length
+        if plan is not None:
+            self.plan = plan
 
     @cached_property
     def sql(self) -> bytes:
@@ -116,9 +132,9 @@ class Statement:
         return self.writes and bool(_CHANGES.search(self.sql))
 
     @cached_property
-    def by_index(self) -> bool | None:
-        """Whether the statement is planned with the settings of `index_plans`, or None if they make no difference."""
-        return True if _SEARCHES.search(self._text) else None
+    def plan(self) -> Plan:
+        """By default, the plan is forced if the statement searches a library table."""
+        return Plan.FORCED if _SEARCHES.search(self._text) else Plan.FREE
 
     @cached_property
     def modifications(self) -> list[tuple[str, str]]:
@@ -149,7 +165,7 @@ class Statement:
         changed = Statement("")
         changed.sql = sql
         changed.binary = self.binary
-        changed.by_index = self.by_index
+        changed.plan = self.plan
         changed.modifications = self.modifications
         changed.tables = self.tables
         changed.is_callers = True
@@ -159,7 +175,7 @@ class Statement:
     def with_tables(self, names: Mapping[str, str]) -> Statement:
         """Return a copy that uses other tables. `names` maps the name of each table to the SQL of its replacement."""
         sql = re.sub(r"\w+", lambda word: names.get(word[0], word[0]).replace(":", r"\:"), self._text)
-        return Statement(sql, planned_by_length=self._planned_by_length, **self._types)
+        return Statement(sql, planned_by_length=self._planned_by_length, plan=None, **self._types)
 
     def _placeholder(self, parameter: re.Match[str]) -> str:
         name = parameter[1]

@@ -49,7 +49,7 @@ _UPDATE = "UPDATE mesh_consensus_state AS state SET version = state.version + 1,
 def _statement(sql: str) -> Statement:
     """Build a statement whose parameters are of type bigint, unless `_TYPES` lists another type."""
     types = dict.fromkeys(re.findall(r"(?<!:):(\w+)", sql), "bigint") | _TYPES
-    statement = Statement(sql, planned_by_length=False, **types)
+    statement = Statement(sql, planned_by_length=False, plan=None, **types)
     statement.may_write = _may_write
     return statement
 

@@ -10,7 +10,7 @@ import psycopg
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models import table_names
 from mesh_storage.postgres.connect.target import Server
-from mesh_storage.schema import deploy, table_lookup
+from mesh_storage.schema import deploy, indexes, table_lookup
 from mesh_storage.schema.distribution import stuck_keys
 from mesh_storage.schema.migrations import frozen_sql, runner
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
@@ -67,8 +67,10 @@ def repair(url: str | Settings | None = None) -> tuple[str, ...]:
     """Repair sequences, triggers and watch cursors after rows were loaded by any means other than `restore`.
 
     The sequences for row versions, fencing tokens and delivery order are advanced past every value used so far. Missing
-    or disabled triggers are recreated, as are the worker functions of a distributed database, whose stuck ordering keys
-    are freed too. Watchers and caches are made to reload, because some changes may be missing from the change log. If
+    indexes and missing or disabled triggers are recreated, as are the worker functions of a distributed database, whose
+    stuck ordering keys are freed too.
+
+    Watchers and caches are made to reload, because some changes may be missing from the change log. If
     the database records an application's revision in place of the library's, that record is removed and the schema is
     upgraded. Nothing else is changed, so a repair is safe to run at any time.
 
@@ -104,6 +106,9 @@ def repair_server(server: Server) -> tuple[str, ...]:
             broken = (*removed, *value(connection, f"SELECT {BROKEN}"))
             for step in _plan_steps():
                 runner.retry_while_locked(functools.partial(carry_out, step))
+            for name in value(connection, f"SELECT {indexes.MISSING}"):
+                runner.retry_while_locked(functools.partial(indexes.rebuild, connection, name))
+                broken += (f"index {name}",)
             is_distributed = value(connection, f"SELECT {library_triggers.DISTRIBUTED}")
             for receiver, key in rows(connection, stuck_keys.STUCK) if is_distributed else ():
                 runner.retry_while_locked(functools.partial(stuck_keys.free, connection, receiver, key))

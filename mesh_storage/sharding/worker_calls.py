@@ -10,17 +10,17 @@ The functions repeat the rules of `messaging/sql/`, whose templates Citus can ro
 from __future__ import annotations
 
 from mesh_storage.nodes.heartbeat_sql import NODE_STATES
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Plan, Statement
 
 
 def _call(function: str, table: str = "", *, writes: bool = True, **types: str) -> Statement:
     arguments = "".join(f", :{name}" for name in types)
     # Citus delegates a poll only if its arguments are constants, so the arrays must not be wrapped in subqueries.
     sql = f"SELECT * FROM {function}(:anchor{arguments})"
-    statement = Statement(sql, planned_by_length=True, anchor="text", **types)
+    statement = Statement(sql, planned_by_length=True, plan=None, anchor="text", **types)
     statement.writes = writes
     if table:  # This passes the planner settings on to the workers.
-        statement.by_index = True
+        statement.plan = Plan.FORCED
         statement.tables = frozenset({table})
     return statement
 

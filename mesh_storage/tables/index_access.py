@@ -27,6 +27,15 @@ def seek_expression(column: Any, value: Any) -> sa.ColumnElement[bool]:
     return condition
 
 
+def seek_key(rows: sa.Select[*tuple[Any, ...]], key: dict[Any, Any]) -> sa.Select[*tuple[Any, ...]]:
+    """Apply `seek` and `seek_next` to all columns of an index. None matches NULL."""
+    conditions = [
+        column.is_(None) if value is None else column.between(value, value) if n else seek_expression(column, value)
+        for n, (column, value) in enumerate(key.items())
+    ]
+    return rows.where(*conditions).order_by(*key)
+
+
 def look_up(source: Any, rows: sa.Select[*tuple[Any, ...]]) -> sa.Select[*tuple[Any, ...]]:
     """Return the query that runs `rows`, which refers to `source`, once for each row of `source` and in its order."""
     found = rows.correlate(source).offset(sa.literal_column("0")).lateral()  # OFFSET keeps it from becoming a join.

@@ -13,7 +13,7 @@ from sqlalchemy.dialects.postgresql import JSONB
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
 from mesh_storage.models.inspection import attribute_names, columns_of, table_of
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Plan, Row, Statement
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.postgres.types.value_size import CallTooLargeError
 from mesh_storage.tables import validation
@@ -41,12 +41,14 @@ class TableStatements(Generic[M]):
         self.key_name = self.names[self.stored.index(key)]
         self.check_key = validation.of_key(f"{self.name}.{self.key_name}", key)
         rows = f"FROM {self.table.name} WHERE {key.name}"
-        self.select = Statement(f"SELECT {self.columns} {rows} = :key")
+        self.select = Statement(f"SELECT {self.columns} {rows} = :key", plan=Plan.ONE_ROW)
         self.select_many = Statement(f"SELECT {self.columns} {rows} = ANY(:key)", key="text[]", planned_by_length=True)
-        self.delete = Statement(f"DELETE {rows} = :key")
+        self.delete = Statement(f"DELETE {rows} = :key", plan=Plan.ONE_ROW)
         self.count = Statement(f"SELECT count(*) FROM {self.table.name}")
         self.page = Statement(
-            f"SELECT {self.columns} {rows} > :after ORDER BY {key.name} LIMIT :limit", limit="integer"
+            f"SELECT {self.columns} {rows} > :after ORDER BY {key.name} LIMIT :limit",
+            plan=Plan.LISTING,
+            limit="integer",
         )
 
     @cached_property

@@ -216,8 +216,10 @@ class Statistics:
     def _fetch(self, connection: DeadlineConnection, restricted: tuple[str, ...]) -> list[Any]:
         without = self._unsupported + restricted
         if not self._unsupported:
-            cursor = connection.execute(b"%b; %b" % (index_plans.APPLY_LOCALLY, build_query(without)), prepare=False)
-            cursor.nextset()
+            settings = "".join(f"SET LOCAL {name} TO off; " for name in index_plans.DISABLED).encode()
+            cursor = connection.execute(settings + build_query(without), prepare=False)
+            for _ in index_plans.DISABLED:
+                cursor.nextset()
             return cursor.fetchall()
         # In a query that also reads one of its tables, Citus expands the system views, which only a superuser may do.
         names = {gauge.name for gauge in GAUGES if not gauge.name.startswith(without)}

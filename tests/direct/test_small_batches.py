@@ -34,8 +34,8 @@ def test_ack_with_a_result_takes_one_statement(storage, caplog, has_listener, ti
     listener = listening("before_cursor_execute", lambda *_: None) if has_listener else nullcontext()
     with listener, caplog.at_level(logging.DEBUG, "mesh_storage.sql"):
         assert messages.ack(second.receipt, receiver="b", result=b"ok")
-    commands = [record.message.split()[0] for record in caplog.records if record.name == "mesh_storage.sql"]
-    assert [command for command in commands if command != "SET"] == expected
+    commands = [record.message for record in caplog.records if record.name == "mesh_storage.sql"]
+    assert [sql.split()[0] for sql in commands if not sql.startswith(("SET", "SELECT set_config"))] == expected
     assert [row.result for row in messages.results("m-1")] == [b"ok"]
 
 

@@ -15,11 +15,11 @@ def list_tables(admin):
     return sorted({name for (name,) in rows} - {"mesh_alembic_version", "mesh_revision", "mesh_changes_epoch"})
 
 
-def _id(kind, number="n"):
+def sql_id(kind, number="n"):
     return f"'{kind}_' || lpad(({number})::text, 26, '0')"
 
 
-def _deliver(message, receiver, state, *, key="NULL", due="-1 hour", expires="NULL", where="true"):
+def render_deliveries(message, receiver, state, *, key="NULL", due="-1 hour", expires="NULL", where="true"):
     return f"""
         INSERT INTO mesh_deliveries (message_id, receiver, state, key, token, attempts, available_at, expires_at)
         SELECT {message}, {receiver}, '{state}', {key}, n, 1, now() + interval '{due}' + n * interval '1 ms', {expires}
@@ -32,17 +32,17 @@ _MESSAGE, _HEAD, _NEXT, _NODE, _KEY = (f"'{kind}-' || padded" for kind in ("msg"
 _ENTRY_KEY = "CASE WHEN chosen THEN 'key-' || first || '/' ELSE 'key-' END || padded"
 _TOMORROW = "now() + interval '1 day'"
 _INSERTS = (
-    f"INSERT INTO mesh (mesh_id, mesh_name, allow_join) SELECT {_id('mesh')}, 'mesh-' || padded, true FROM numbers",
+    f"INSERT INTO mesh (mesh_id, mesh_name, allow_join) SELECT {sql_id('mesh')}, 'mesh-' || padded, true FROM numbers",
     # Mesh 1 has most nodes. The chosen nodes have their own mesh, status, region and label.
     f"""INSERT INTO nodes (node_id, node_name, ip_address, status, region_id, mesh_id, mesh_labels, created)
-        SELECT {_id("node")}, {_NODE}, '10.0.0.1', CASE WHEN chosen THEN 'STATUS_RARE' ELSE 'STATUS_ACTIVE' END,
-            {_id("region", "chosen::int")}, {_id("mesh", "CASE WHEN chosen THEN first::int ELSE 1 END")},
+        SELECT {sql_id("node")}, {_NODE}, '10.0.0.1', CASE WHEN chosen THEN 'STATUS_RARE' ELSE 'STATUS_ACTIVE' END,
+            {sql_id("region", "chosen::int")}, {sql_id("mesh", "CASE WHEN chosen THEN first::int ELSE 1 END")},
             jsonb_build_object('site', CASE WHEN chosen THEN 'rare' ELSE 'common' END), to_timestamp(n)
         FROM numbers""",
     f"""INSERT INTO routes (route_id, source_node_id, target_node_id, route_bidirectional)
-        SELECT {_id("route")}, {_id("node")}, {_id("node", "n % size + 1")}, n % 2 = 0 FROM numbers""",
+        SELECT {sql_id("route")}, {sql_id("node")}, {sql_id("node", "n % size + 1")}, n % 2 = 0 FROM numbers""",
     f"""INSERT INTO mesh_node_state (node_id, state, updated_at, lost_at)
-        SELECT {_id("node")}, '{{}}', now() - interval '1 hour', CASE WHEN n % 2 = 0 THEN now() END FROM numbers""",
+        SELECT {sql_id("node")}, '{{}}', now() - interval '1 hour', CASE WHEN n % 2 = 0 THEN now() END FROM numbers""",
     f"INSERT INTO mesh_state (key, value, expires_at) SELECT {_ENTRY_KEY}, '', {_TOMORROW} FROM numbers",
     f"INSERT INTO mesh_runtime_config (key, value, expires_at) SELECT {_ENTRY_KEY}, '1', {_TOMORROW} FROM numbers",
     f"INSERT INTO mesh_routing_table (destination, route) SELECT {_ENTRY_KEY}, '1' FROM numbers",
@@ -54,20 +54,20 @@ _INSERTS = (
        SELECT kind || padded, 'api', 'busy', ''::bytea, 100000 + n, true
        FROM numbers, unnest(ARRAY['msg-', 'head-', 'next-']) AS kind
        UNION ALL SELECT 'broadcast', 'api', 'fleet', '', 200000, true""",
-    _deliver("'broadcast'", _NODE, "queued"),
-    _deliver(_MESSAGE, "'busy'", "queued", due="-2 hours"),
-    _deliver(_MESSAGE, "'worker'", "leased", due="1 day"),
-    _deliver(_MESSAGE, _NODE, "leased", due="1 day", expires=_TOMORROW),
-    _deliver(_MESSAGE, "'later'", "queued", due="2 days"),
-    _deliver(_MESSAGE, "'failing'", "dead"),
-    _deliver(_HEAD, "'few'", "dead", key=_KEY, where="chosen"),
+    render_deliveries("'broadcast'", _NODE, "queued"),
+    render_deliveries(_MESSAGE, "'busy'", "queued", due="-2 hours"),
+    render_deliveries(_MESSAGE, "'worker'", "leased", due="1 day"),
+    render_deliveries(_MESSAGE, _NODE, "leased", due="1 day", expires=_TOMORROW),
+    render_deliveries(_MESSAGE, "'later'", "queued", due="2 days"),
+    render_deliveries(_MESSAGE, "'failing'", "dead"),
+    render_deliveries(_HEAD, "'few'", "dead", key=_KEY, where="chosen"),
     # One receiver with many keys, many receivers with one key, and one long ordering group.
-    _deliver(_HEAD, "'keyed'", "leased", key=_KEY, due="1 day"),
-    _deliver(_NEXT, "'keyed'", "waiting", key=_KEY, where="chosen"),
-    _deliver(_HEAD, _NODE, "leased", key="'key'", due="1 day"),
-    _deliver(_NEXT, _NODE, "waiting", key="'key'", where="chosen"),
-    _deliver(_NEXT, "'ordered'", "queued", key="'key'", where="n = 1"),
-    _deliver(_NEXT, "'ordered'", "waiting", key="'key'", where="n > 1"),
+    render_deliveries(_HEAD, "'keyed'", "leased", key=_KEY, due="1 day"),
+    render_deliveries(_NEXT, "'keyed'", "waiting", key=_KEY, where="chosen"),
+    render_deliveries(_HEAD, _NODE, "leased", key="'key'", due="1 day"),
+    render_deliveries(_NEXT, _NODE, "waiting", key="'key'", where="chosen"),
+    render_deliveries(_NEXT, "'ordered'", "queued", key="'key'", where="n = 1"),
+    render_deliveries(_NEXT, "'ordered'", "waiting", key="'key'", where="n > 1"),
     """INSERT INTO mesh_delivery_lanes (receiver, key)
        SELECT DISTINCT receiver, key FROM mesh_deliveries WHERE key IS NOT NULL ORDER BY 1, 2""",
     *(
@@ -89,6 +89,10 @@ _INSERTS = (
 
 def fill(admin, size):
     """Insert the rows. The triggers fill the change log."""
+    insert(admin, size, _INSERTS)
+
+
+def insert(admin, size, statements):
     chosen = choose_numbers(size)
     numbers = f"""
         SELECT n, lpad(n::text, 5, '0') AS padded, n BETWEEN {chosen[0]} AND {chosen[-1]} AS chosen,
@@ -96,5 +100,5 @@ def fill(admin, size):
         FROM generate_series(1, {size}) AS n
     """
     admin.execute("DISCARD PLANS")
-    for insert in _INSERTS:
-        admin.execute(f"WITH numbers AS ({numbers}) {insert}")
+    for statement in statements:
+        admin.execute(f"WITH numbers AS ({numbers}) {statement}")

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import psycopg
 
-from tests.history import histories
+from tests.history import histories, skewed
 from tests.history.background import fill, list_tables
 from tests.history.case import Rows
 from tests.history.meter import Meter
@@ -13,7 +13,7 @@ from tests.support.helpers import listening, opened
 from tests.support.pgbouncer import pgbouncer
 
 _TIMEOUT_S = 2
-_UNTIL_GENERIC = 7
+UNTIL_GENERIC = 7
 """The server considers a generic plan from the sixth execution."""
 _TENANT = "nullif(current_setting('app.tenant', true), '')"
 _TENANT_TABLES = (
@@ -39,7 +39,7 @@ def open_database(databases, service, *, history, variant, size, cases):
         tables = list_tables(admin)
         for table in tables:
             admin.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
-        if variant == "tenants":
+        if "tenant" in variant:
             _add_policies(admin)
             select_tenant = "SELECT set_config('app.tenant', 'red', true)"
             stack.enter_context(listening("begin", lambda connection: connection.exec_driver_sql(select_tenant)))
@@ -54,6 +54,10 @@ def open_database(databases, service, *, history, variant, size, cases):
         if history == "prepared_while_small":
             _prepare_while_small(admin, meter, cases)
         fill(admin, size)
+        if variant == "skewed":
+            skewed.add_skew(admin, size)
+        if variant.startswith("small_tenant"):
+            _add_other_tenants(admin, has_index=variant.endswith("with_index"))
         if history == "accurate":
             histories.analyze(admin)
         counts = {table: admin.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in tables}
@@ -72,12 +76,21 @@ def _add_policies(admin):
         """)
 
 
+def _add_other_tenants(admin, *, has_index):
+    """Leave one row in a hundred to the tenant."""
+    for table in _TENANT_TABLES:
+        admin.execute(f"UPDATE {table} SET tenant = hashtext(ctid::text) % 50 WHERE hashtext(ctid::text) % 100 <> 0")
+        if has_index:
+            admin.execute(f"CREATE INDEX ON {table} (tenant)")
+        admin.execute(f"VACUUM FULL {table}")
+
+
 def _prepare_while_small(admin, meter, cases):
     fill(admin, histories.TINY)
     histories.analyze(admin)
     rows = Rows(histories.TINY)
     for case in cases:
         if case.kind != "owner":  # TRUNCATE would invalidate the plans.
-            for _ in range(_UNTIL_GENERIC):
+            for _ in range(UNTIL_GENERIC):
                 meter.measure(case, rows)
     histories.delete_rows(admin)

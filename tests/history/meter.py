@@ -46,7 +46,7 @@ class Meter:
             return self._count(call, partial(uow._transaction.fetch_all, self._pending))
 
     def _run_batch(self, calls):
-        if self._variant == "tenants":  # Calls are not batched under a listener.
+        if "tenant" in self._variant:  # Calls are not batched under a listener.
             for call in calls:
                 call()
             return

@@ -15,6 +15,7 @@ import pytest
 from mesh_storage import MeshStorageError
 from mesh_storage.adapters.psycopg import prepared
 from mesh_storage.messaging import scan_hints
+from tests.history import skewed
 from tests.history.budget import SIZES, find_excess
 from tests.history.cases import CASES
 from tests.history.database import open_database
@@ -36,6 +37,7 @@ RUNS = [
         for variant in ("tenants", "pgbouncer", "session", "generic")
     ),
     pytest.param("accurate", "generic", marks=pytest.mark.extended),
+    *(pytest.param(history, "skewed", marks=pytest.mark.extended) for history in ("accurate", *WORST)),
 ]
 
 
@@ -64,7 +66,8 @@ def check_case(case, databases):
 @pytest.mark.usefixtures("always_batched", "no_timers")
 @pytest.mark.parametrize(("history", "variant"), RUNS)
 def test_calls_read_only_their_own_rows(mesh_storage_databases, service, history, variant):
-    cases = [case for case in CASES if re.search(os.environ.get("HISTORY_CASES", ""), case.name)]
+    known = [skewed.adapt(case, history) for case in (*skewed.CASES, *CASES)] if variant == "skewed" else CASES
+    cases = [case for case in known if re.search(os.environ.get("HISTORY_CASES", ""), case.name)]
     assert cases, "HISTORY_CASES matches no case"
     options = {"history": history, "variant": variant, "cases": cases}
     with ExitStack() as stack:

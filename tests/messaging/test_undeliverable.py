@@ -113,7 +113,7 @@ def test_claim_for_300_receivers_runs_few_statements(storage: MeshStorage, raw: 
     raw.execute(spoil.encode())
     with executed() as statements:
         assert ids(claim(storage, FLEET, limit)) == ["m-2"]
-    assert len(statements) < 25
+    assert len(statements) < 30  # The search for expired deliveries takes two statements for each factor of 4.
     assert backlog(storage, None).dead == (len(FLEET) if spoil == EXHAUST else 0)
 
 

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mesh_storage import ConflictError, InvalidInputError, Mesh, MeshStorage, Node, NodeState, Route
+from mesh_storage import ConflictError, InvalidInputError, Mesh, MeshStorage, Node, NodeState, Route, SerializationError
 from tests.support import both_apis, races, reusable_database, roles
 from tests.support.helpers import executed, ids, message
 from tests.support.processes import eventually
@@ -136,3 +136,21 @@ def test_deleting_neighbors_does_not_deadlock(storage, raw, deletion):
         raw.execute("SELECT pg_advisory_unlock(1)")
         list(results)
     assert storage.nodes.count() == 0
+
+
+def test_namesake_in_another_mesh_is_not_blocked(storage):
+    old, namesake, edge = add_nodes(storage, "gw", "gw", "edge")
+    with storage.begin() as first:
+        first.nodes.decommission(old.id)
+        with storage.begin(timeout=20) as second:
+            second.routes.add(Route(source_node_id=edge.id, target_node_id=namesake.id))
+    assert storage.routes.count() == 1
+
+
+def test_old_snapshot_cannot_leave_the_data_of_a_shared_name(storage):
+    first, second = add_nodes(storage, "gw", "gw")
+    with storage.unit_of_work(isolation="repeatable read") as uow:
+        assert uow.nodes.count() == 2
+        storage.nodes.decommission(first.id)
+        with pytest.raises(SerializationError):
+            uow.nodes.decommission(second.id)

@@ -8,9 +8,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sqlalchemy import func, text
 
-from mesh_storage import MeshStorageError, Node
+from mesh_storage import Mesh, MeshStorageError, Node
 from mesh_storage.postgres import index_plans
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Plan, Statement
 from tests.support.helpers import Undo, listening, node, opened, trigger
 from tests.support.pgbouncer import pgbouncer
 
@@ -51,8 +51,7 @@ def run_step(uow, step, usual):
 
 
 @pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pgbouncer"])
-def test_settings_follow_the_statement_through_commits_and_rollbacks(mesh_storage_url, raw, monkeypatch, is_pooled):
-    monkeypatch.setattr(index_plans, "_KEPT_AFTER", 2)
+def test_settings_follow_the_statement_through_commits_and_rollbacks(mesh_storage_url, raw, is_pooled):
     (usual,) = raw.execute(f"SELECT {SETTINGS}").fetchone()
     with ExitStack() as stack:
         url = stack.enter_context(pgbouncer(mesh_storage_url, sessions=1)) if is_pooled else mesh_storage_url
@@ -63,8 +62,6 @@ def test_settings_follow_the_statement_through_commits_and_rollbacks(mesh_storag
         @settings(derandomize=True, max_examples=100, suppress_health_check=list(HealthCheck))
         @given(st.lists(UNITS, min_size=1, max_size=3))
         def check(units):
-            for _ in range(3):  # Each example begins with a connection that keeps the settings.
-                storage.state.find("a")
             for steps in units:
                 with storage.unit_of_work() as uow:
                     for step in steps:
@@ -124,3 +121,47 @@ def test_application_trigger_sees_the_usual_settings(mesh_storage_url, raw, tabl
         raw.execute("INSERT INTO tokens VALUES (%s)", [added.id])
         storage.nodes.delete_many(Node.id.in_([added.id]))
     assert raw.execute("TABLE seen").fetchall() == [("on",)]
+
+
+@pytest.mark.parametrize(
+    ("function", "fired_by"),
+    [("mesh_audit", "UPDATE ON mesh"), ("audit", "UPDATE ON contracts"), ("audit", "INSERT ON mesh_changes")],
+)
+def test_indirect_trigger_sees_the_usual_settings(mesh_storage_url, raw, function, fired_by):
+    with opened(mesh_storage_url) as storage:
+        mesh = storage.meshes.add(Mesh(name="red"))
+    raw.execute(f"""
+        CREATE TABLE contracts (mesh_name text REFERENCES mesh (mesh_name) ON UPDATE CASCADE);
+        INSERT INTO contracts VALUES ('red');
+        CREATE TABLE seen (value text);
+        CREATE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql SET search_path = public
+        AS $$ BEGIN INSERT INTO seen VALUES (current_setting('enable_seqscan')); RETURN NULL; END $$;
+        CREATE TRIGGER audit AFTER {fired_by} FOR EACH ROW EXECUTE FUNCTION {function}()
+    """)
+    with opened(mesh_storage_url) as storage:
+        mesh.name = "blue"
+        storage.meshes.update(mesh)
+    assert raw.execute("TABLE seen").fetchall() == [("on",)]
+
+
+def test_library_triggers_are_recognized(raw):
+    names = raw.execute("SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgname ~ '^(mesh|nodes|routes)_'")
+    assert {name for (name,) in names} <= {*index_plans.TRIGGER_FUNCTIONS}
+
+
+def test_lookup_sends_no_settings_once_its_plan_is_cached(storage):
+    lookup = Statement(f"SELECT {SETTINGS} FROM mesh_changes_epoch", plan=Plan.ONE_ROW)
+    with storage.begin() as uow:
+        seen = [uow._transaction.fetch_one(lookup)[0].split()[0] for _ in range(8)]
+    assert seen == ["off"] * 6 + ["on"] * 2
+
+
+@pytest.mark.parametrize("privilege", ["EXECUTE ON FUNCTION set_config", "SELECT ON pg_proc", "SELECT ON pg_trigger"])
+def test_service_works_on_a_hardened_database(mesh_storage_databases, service, privilege):
+    with mesh_storage_databases.fresh() as owner_url, psycopg.connect(owner_url, autocommit=True) as owner:
+        url = service.url(owner_url)
+        owner.execute(f"REVOKE {privilege} FROM PUBLIC")
+        with opened(url) as storage:
+            storage.nodes.add(node())
+            assert storage.nodes.count() == 1
+            assert storage.messages.claim("gw") == []

@@ -37,6 +37,8 @@ mesh_storage = sync_api.mesh_storage
 
 ANSWER = rb"\tB\t\d+\t(?:ReadyForQuery|CopyInResponse)\b"
 STATEMENT = rb"\tF\t\d+\t(?:Query|Execute)\b"
+PLANNER_COMMAND = rb'\tRowDescription\t [456] "set_config"'
+"""These commands accompany a statement in its round trip. tests/postgres/test_index_plans.py covers them."""
 
 
 class Wire:
@@ -56,7 +58,8 @@ class Wire:
             connection.pgconn.untrace()  # Stopping the trace flushes it to the file.
             connection.pgconn.trace(self._trace.fileno())
         traced = Path(self._trace.name).read_bytes()
-        return Cost(len(re.findall(ANSWER, traced)), len(re.findall(STATEMENT, traced)))
+        answers, statements, commands = (len(re.findall(kind, traced)) for kind in (ANSWER, STATEMENT, PLANNER_COMMAND))
+        return Cost(answers, statements - commands)
 
     def cost_of(self, work: Callable[[], Any]) -> Cost:
         before = self.cost()
@@ -234,7 +237,6 @@ def test_lease_check_adds_no_round_trip_to_commit(opened: Opener, wire: Wire) ->
 def test_run_and_health_take_expected_round_trips(opened: Opener, wire: Wire) -> None:
     with opened.storage() as storage:
         assert wire.cost_of(partial(storage.run, put)) == Cost(3 if opened.pooled else 2, 3)
-        storage.health()  # The first check also removes the library's planner settings.
         assert wire.cost_of(storage.health) == (Cost(7, 7) if opened.pooled else Cost(5, 5))
 
 

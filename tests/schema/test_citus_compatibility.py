@@ -62,7 +62,7 @@ ONE_SERVER = (
     ),
     *(claim_sql.CLAIM_OF_SEVERAL, ack_sql.ACK[SEVERAL_RECEIVERS], settle_sql.EXTEND_UNLOCKED[SEVERAL_RECEIVERS]),
     *(
-        claim_sql.CLAIM_DELIVERABLE[SEVERAL_RECEIVERS],
+        *(claim_sql.claim_deliverable(several=several, is_single_server=True) for several in (False, True)),
         claim_sql.BURY_EXHAUSTED[SEVERAL_RECEIVERS],
         discard_sql.RELEASE[SEVERAL_RECEIVERS],
     ),

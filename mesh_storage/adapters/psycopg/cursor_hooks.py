@@ -7,18 +7,15 @@ from psycopg.pq import ExecStatus, TransactionStatus
 
 from mesh_storage.adapters.psycopg import PQGen, error_from_result, execute
 from mesh_storage.postgres import sql_log
-from mesh_storage.postgres.index_plans import Commands, IndexPlans
 from mesh_storage.postgres.statement import Row
 
 _IDLE = TransactionStatus.IDLE.value
-_ABORTED = TransactionStatus.INERROR.value
 _ERROR = ExecStatus.FATAL_ERROR.value
 
 
 class HookedConnection(BaseConnection[Row]):
     """A sync or async connection whose cursors begin transactions as repositories do."""
 
-    index_plans: IndexPlans
     begin: bytes | None = None
     """The SQL that a cursor sends to begin a transaction. If empty, nothing is sent. If None, psycopg sends its own
     BEGIN."""
@@ -29,14 +26,6 @@ class HookedConnection(BaseConnection[Row]):
     def owes_begin(self) -> bool:
         """Whether a cursor has to send `begin` before its next statement."""
         return bool(self.begin) and self.pgconn.transaction_status == _IDLE and not self.autocommit
-
-    def _list_restoring_commands(self) -> Commands:
-        status = self.pgconn.transaction_status
-        return (
-            ()
-            if status == _ABORTED or self.pgconn.pipeline_status
-            else self.index_plans.remove(is_idle=status == _IDLE)
-        )
 
     def forget_prepared(self) -> None:
         """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
@@ -57,9 +46,6 @@ class HookedConnection(BaseConnection[Row]):
 
     def _start_query(self) -> PQGen[None]:
         self.is_reset = False
-        for sql in self._list_restoring_commands():  # All SQL of sessions and listeners passes through here.
-            yield from self._execute(sql)
-            self.index_plans.note_success()
         if self.begin is None:
             yield from super()._start_query()
         elif self.owes_begin:

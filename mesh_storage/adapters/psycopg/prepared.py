@@ -12,6 +12,7 @@ from psycopg.adapt import Transformer
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
 
+from mesh_storage.postgres.index_plans import Wrapping
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.postgres.types import timestamps
 from mesh_storage.util import clock
@@ -26,13 +27,15 @@ _BAD_PLAN_LIFE = 1 / 60
 """The fraction of `PLAN_LIFE_S` after which a statement that has become slow is prepared again.
 
 A plan that was chosen for a small table stays in use until the server analyzes the table, which may take a minute. This
-concerns only the statements that are planned from statistics, such as those of application tables.
+concerns only the statements that are planned from statistics, such as lookups by key after an analysis.
 """
 _MAX_BACKOFF = 8
 """The largest factor by which that time grows while each new plan seems slow too.
 
 A busy event loop or disk makes good plans look slow. Without a backoff, a fleet had a third of its statements planned.
 """
+_UNTIL_CACHED = 6
+"""The server plans five executions separately, and caches the plan of the sixth."""
 _SLOWER = 3
 _MARGIN_S = 0.001
 """An execution counts as slow if its duration exceeds `3 * fastest + 1 ms`, where `fastest` is the best time so far."""
@@ -50,8 +53,9 @@ class Prepared:
         self.format = int(statement.binary)
         self.is_reused = True
         """Whether the server keeps the statement under a name, for later executions."""
-        self.by_index: bool | None = None
-        """Whether this connection plans the statement with the settings of `index_plans`."""
+        self.wrapping: Wrapping | None = None
+        """The commands that apply and restore the planner settings, for as long as the statement needs them."""
+        self._forced_runs = 0
         self.transformer = Transformer(context)
         self.dump = self.transformer.dump_sequence
         self.names: dict[tuple[int, ...] | None, bytes] = {}
@@ -65,6 +69,12 @@ class Prepared:
         self._was_slow = False
         self.has_loaders = False
         self._context = context
+
+    def count_forced_run(self) -> None:
+        """Stop sending the planner settings once the server has cached a plan that was made with them."""
+        self._forced_runs += 1
+        if self._forced_runs == _UNTIL_CACHED:
+            self.wrapping = None
 
     def took(self, seconds: float) -> None:
         """Record the duration of an execution. Two consecutive slow executions mark the query plan as bad."""

@@ -34,7 +34,7 @@ from mesh_storage.aio.postgres.deadline_connection import ABORTED, ACTIVE, IDLE,
 from mesh_storage.aio.postgres.listener_events import AsyncListenerEvents
 from mesh_storage.postgres import index_plans, sql_log
 from mesh_storage.postgres.replication.wal import ServerState
-from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
+from mesh_storage.postgres.statement import Parameters, Plan, Row, Statement, Step
 from mesh_storage.postgres.transaction.options import BEGIN_READ_WRITE
 from mesh_storage.postgres.types import jsonb, timestamps
 from mesh_storage.util.clock import now
@@ -94,7 +94,9 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         """The most recent error that occurred when an existing prepared statement was reused."""
         self._statements: dict[Statement, Prepared] = {}
         self._commands: dict[bytes, bytes] = {}
-        """The names under which the commands in `index_plans.FREQUENT` are prepared."""
+        """The names under which the commands of the planner settings are prepared."""
+        self._index_plans: index_plans.IndexPlans | None = None
+        self._inspect_at = 0.0
         self.is_withheld = False
         """Whether a listener kept the last statement from autocommitting, by raising or by beginning a transaction."""
         self.commit_sql = b"COMMIT"
@@ -133,27 +135,24 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         recorded = self._initial_settings
         self._initial_settings = [(query, values) for query, values in recorded if _SETS.search(str(query))]
         if self._is_pooled:
-            self.index_plans = index_plans.IndexPlans(is_pooled=True)
             return
         try:
             # A function may also have changed the role, and losing that role would bypass row-level security.
             if recorded and listeners.has_connect_listeners():
                 role = await (await self.execute("SELECT current_setting('role')")).fetchone()
                 self._initial_settings.append(("SELECT set_config('role', %s, false)", role))
-            self.index_plans = index_plans.IndexPlans()  # The SQL of the setup says nothing about later use.
             await self._inspect()
-            for sql in self.index_plans.keep():
-                await self.command(sql)
-            self.index_plans.note_success()
         except BaseException:
             await self.discard()
             raise
 
     async def _inspect(self) -> None:
-        result = await self.command(index_plans.INSPECT)
-        row = [(result.get_value(0, column) or b"").decode(errors="replace") for column in range(result.nfields)]
-        self.index_plans.note_inspection(row, self.pgconn.backend_pid)
-        self.index_plans.inspect_at = now() + _INSPECTION_LIFE_S
+        self._index_plans = None
+        if (await self.command(index_plans.IS_NEEDED_AND_ALLOWED)).get_value(0, 0) == b"t":
+            result = await self.command(index_plans.INSPECT)
+            row = [(result.get_value(0, column) or b"").decode(errors="replace") for column in range(result.nfields)]
+            self._index_plans = index_plans.IndexPlans(*row)
+        self._inspect_at = now() + _INSPECTION_LIFE_S
 
     @property
     def sqlalchemy(self) -> Connection:
@@ -205,20 +204,21 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         if self.is_shared or self._is_pooled or self.events.has_set_state or is_announced:
             self._sync_encoding_and_zone()
         prepared = self._statements.get(statement)
-        plans = self.index_plans
         started = now()
         if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
-            if started >= plans.inspect_at and (statement.by_index or statement.modifications):
+            if started >= self._inspect_at and statement.plan is not Plan.FREE:
                 await self._inspect()
             prepared = self._new_prepared(statement)
         transformer = prepared.transformer
         values = prepared.dump(prepared.values(parameters), prepared.formats)
         name = prepared.names.get(transformer.types)
-        by_index = prepared.by_index
         after: Sequence[bytes] = ()
-        if by_index is not None and (not by_index or not plans.in_session or plans.is_distributed):
-            is_idle = self.pgconn.transaction_status == IDLE
-            before, after = plans.surround(statement, before, by_index=by_index, is_idle=is_idle)
+        if (wrapping := prepared.wrapping) is not None:
+            autocommits = self.pgconn.transaction_status == IDLE and not _begins(before)
+            apply, after = wrapping.alone if autocommits else wrapping.in_transaction
+            before = (*before, *apply)
+            if wrapping.is_temporary:
+                prepared.count_forced_run()
         if sql_log.logger.isEnabledFor(logging.DEBUG):
             for sql in before:
                 sql_log.log_statement(sql)
@@ -233,7 +233,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         else:
             self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
             result = await self.answer()
-        if not by_index:
+        if wrapping is None:
             prepared.took(now() - started)
         self.affected = 0
         if is_announced:
@@ -278,7 +278,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
 
         async def execute(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
             sql_log.log_statement(statement.sql)
-            # The cursor's own method would treat the statement as the application's, and remove the planner settings.
+            # The cursor's own method would count the statement as a write of the application's session.
             await psycopg.AsyncCursor[Row].executemany(self._cursor, statement.sql, parameter_sets, returning=True)
             results.append(await self._cursor.fetchall())
             while self._cursor.nextset():
@@ -349,8 +349,9 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         # Before libpq 17, only single-row mode is available.
         chunk_size = size if capabilities.has_stream_chunked() else 1
         part: list[Row] = []
-        if query.by_index:
-            await self.command(index_plans.APPLY_LOCALLY)
+        before, after = wrapping.in_transaction if (wrapping := self._choose_wrapping(query)) else ((), ())
+        for sql in before:
+            await self.command(sql)
         sql_log.log_statement(query.sql, may_contain_values=query.is_callers)
         stream = self._cursor.stream(query.sql, parameters, binary=query.binary, size=chunk_size)
         async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
@@ -365,8 +366,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 if self.pgconn.transaction_status == ACTIVE:
                     await self.cancel_statement()
                 raise
-        if query.by_index:
-            await self.command(index_plans.RESTORE_LOCALLY)
+        for sql in after:
+            await self.command(sql)
         if part:
             take(part)
 
@@ -390,7 +391,6 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 raise
             logger.debug("reset failed", exc_info=error)
         else:
-            self.index_plans.note_reset()
             self.is_reset = True
 
     def _choose_reset(self) -> bytes:
@@ -399,7 +399,6 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     async def rollback(self) -> None:
         if self.pgconn.transaction_status != IDLE:
             sql_log.log_statement("ROLLBACK")
-            self.index_plans.note_rollback()
         await super().rollback()
 
     async def unshare(self, *, is_changed: bool) -> None:
@@ -410,7 +409,6 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             try:
                 if not self.is_reset:
                     await self.command(self._choose_reset())
-                    self.index_plans.note_reset()
                 for query, parameters in self._initial_settings:
                     await self.execute(query, parameters)
             except psycopg.Error as error:
@@ -439,7 +437,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
     def _new_prepared(self, statement: Statement) -> Prepared:
         """Create and cache the entry for a statement that is not prepared yet. If the cache is full, clear it first."""
         prepared = Prepared(statement, self._cursor, self._statements.get(statement))
-        prepared.by_index = self.index_plans.applies_to(statement)
+        prepared.wrapping = self._choose_wrapping(statement)
         if self.search_path_changed or not statement.is_reused:
             prepared.is_reused = False
             return prepared
@@ -447,6 +445,11 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         if len(self._statements) >= MAX_PREPARED:
             self.forget_prepared()
         return self._statements.setdefault(statement, prepared)
+
+    def _choose_wrapping(self, statement: Statement) -> index_plans.Wrapping | None:
+        wrapping = None if self._index_plans is None else self._index_plans.choose(statement)
+        # Behind a pooler, no plan is cached, so each lookup is planned for the table's current size.
+        return None if wrapping and wrapping.is_temporary and self._is_pooled else wrapping
 
     def _forget(self, statement: Statement) -> None:
         if statement in self._statements:
@@ -468,8 +471,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         name = prepared.names.get(types)
         is_new = name is None
         has_run = None
-        if index_plans.APPLY_LOCALLY in before and not self._commands and not self._is_pooled:
-            await self._prepare_commands()
+        commands: dict[bytes, bytes] = {}
         earlier: list[PGresult] | None = [] if after else None
         pgconn.enter_pipeline_mode()
         try:
@@ -480,6 +482,8 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             for sql in before:
                 self._queue_command(sql)
             if name is None:
+                if prepared.wrapping is not None and prepared.is_reused and not self._is_pooled:
+                    commands = self._prepare_commands(prepared.wrapping.frequent)
                 name = self._prepare(prepared, types)
             if LIBPQ_SPLITS_WRITES and are_large(values):
                 send = partial(pgconn.send_query_prepared, name, values, formats, prepared.format)
@@ -493,6 +497,10 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             result, skipped = await wait(pipeline_result(pgconn, earlier))
             has_run = skipped <= len(after)
         finally:
+            if commands and has_run:
+                self._commands |= commands
+            elif commands:
+                self._outdated += commands.values()
             if is_new and name:
                 # The pipeline reached the statement, so the earlier step that prepared it succeeded.
                 if has_run:
@@ -507,8 +515,6 @@ class AsyncServerConnection(AsyncDeadlineConnection):
                 await self.close()
         if result.status not in (_ROWS, _DONE):
             return result
-        if self.index_plans.in_session is None:
-            self.index_plans.note_success()
         return earlier[-len(after)] if earlier else result
 
     def _queue_command(self, sql: bytes) -> None:
@@ -517,14 +523,13 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         else:
             self.pgconn.send_query_params(sql, None)
 
-    async def _prepare_commands(self) -> None:
-        for sql in index_plans.FREQUENT:
-            name = _new_name()
+    def _prepare_commands(self, commands: index_plans.Commands) -> dict[bytes, bytes]:
+        """Send the requests to prepare those commands that are not prepared yet, and return their names."""
+        names = {sql: _new_name() for sql in commands if sql not in self._commands}
+        for sql, name in names.items():
             self.pgconn.send_prepare(name, sql)
-            if (result := await self.answer()).status != _DONE:
-                raise self._error_of(result)
-            self._commands[sql] = name
-            self._prepared_count += 1
+        self._prepared_count += len(names)
+        return names
 
     def _close_outdated(self) -> None:
         while CAN_CLOSE and self._outdated:

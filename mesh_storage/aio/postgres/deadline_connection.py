@@ -34,7 +34,6 @@ from mesh_storage.postgres.abort import abort_in_background
 from mesh_storage.postgres.connect import multihost
 from mesh_storage.postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage.postgres.connect.engine_options import time_to_connect
-from mesh_storage.postgres.index_plans import IndexPlans
 from mesh_storage.postgres.statement import Row, check_parameter_count
 from mesh_storage.postgres.types import jsonb
 from mesh_storage.util import clock, platforms
@@ -86,7 +85,6 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.cursor_factory = AsyncSessionCursor
-        self.index_plans = IndexPlans()
         self._socket_waiter = AsyncSocketWaiter()
         self._poll = platforms.create_poll()
         self._poll.register(self.fileno(), platforms.POLLIN)
@@ -237,18 +235,7 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
             result = await self.answer(results)  # The server stops at the first error, so the last result decides.
         if result.status == _ERROR:
             raise self._error_of(result)
-        if self.index_plans.is_distributed and self.pgconn.transaction_status == IDLE:
-            self.index_plans.note_commit()
         return result
-
-    async def restore_planner(self, begin: bytes = b"") -> None:
-        """Remove the library's planner settings, and send `begin` in the same round trip."""
-        commands = self._list_restoring_commands()
-        if begin:  # Inside the new transaction, the commands would take its snapshot.
-            commands = [b"; ".join((b"BEGIN", *commands, b"COMMIT", begin)) if commands else begin]
-        for sql in commands:  # If they were joined, Citus would pass the whole string on to its workers.
-            await self.command(sql)
-            self.index_plans.note_success()
 
     def _error_of(self, result: PGresult) -> psycopg.Error:
         error = error_from_result(result)
@@ -257,7 +244,6 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
 
     def note(self, error: psycopg.Error) -> None:
         """Record `error` if it aborted the transaction."""
-        self.index_plans.note_rollback()
         if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
             self.aborted_by = translate(error)
 
@@ -332,8 +318,6 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         lowered = str(query).lower()
         if connection.recorded_settings is not None and status.startswith(("SET", "SELECT", "DO", "CALL")):
             connection.recorded_settings.append((query, params))
-        if status == "ROLLBACK":
-            connection.index_plans.note_rollback()
         if status.startswith(_OUTDATING):
             connection.forget_prepared()
         connection.search_path_changed |= _may_set_search_path(lowered, params)
@@ -343,7 +327,6 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
         return self
 
     async def executemany(self, query: Any, params_seq: Iterable[Params], *, returning: bool = False) -> None:
-        await cast("Any", self.connection).restore_planner()  # psycopg is about to enter pipeline mode.
         await self._log(query)
         await super().executemany(query, params_seq, returning=returning)
         cast("Any", self.connection).session_writes += self.rowcount > 0
@@ -352,7 +335,6 @@ class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
     async def _log(self, query: object) -> None:
         if sql_log.logger.isEnabledFor(logging.DEBUG):
             connection: Any = self.connection
-            await connection.restore_planner()
             if connection.owes_begin:  # Send BEGIN first, so that the log has the same order as the server sees.
                 await connection.command(connection.begin)
             sql_log.log_statement(query)

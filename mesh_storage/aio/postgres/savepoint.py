@@ -66,8 +66,6 @@ async def _end(transaction: AsyncTransaction, event: str, name: bytes, sql: byte
     connection = transaction.connection
     if emit := getattr(events_of(connection.sqlalchemy), event):
         await call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
-    if event == "rollback_savepoint":
-        connection.index_plans.note_rollback()
     await connection.command(sql)
 
 

@@ -39,7 +39,7 @@ from mesh_storage.models.change_watcher import ChangeWatcher
 from mesh_storage.models.object_rollback import UndoLog
 from mesh_storage.orm.session_class import SessionFactory
 from mesh_storage.postgres.replication.wal import SERVER_STATE, ServerState, server_state
-from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
+from mesh_storage.postgres.statement import Parameters, Plan, Row, Statement, Step
 from mesh_storage.postgres.transaction.error_mapping import (
     DRIVER_ERRORS,
     classify_error,
@@ -317,7 +317,8 @@ class AsyncTransaction:
 
     async def fetch_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
         """Execute a write once per set of parameters, in a transaction without a session, and return each result."""
-        if len(parameter_sets) == 1 or statement.by_index:  # `run_each` does not apply the planner settings.
+        # `run_each` does not apply the planner settings.
+        if len(parameter_sets) == 1 or statement.plan is not Plan.FREE:
             return [await self.fetch_all(statement, parameters) for parameters in parameter_sets]
         first = await self.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
         return [first, *await self.perform(self.connection.run_each, statement, parameter_sets[1:])]
@@ -396,9 +397,8 @@ class AsyncTransaction:
 
     async def begin(self) -> None:
         """Send BEGIN now if needed, for operations that cannot be pipelined with it. Call this through `perform`."""
-        if self.pool.pooler is not None:  # There, `begin_commands` sends BEGIN itself.
-            await self.connection.restore_planner()
-        await self.connection.restore_planner(b"; ".join(await self.begin_commands()))
+        if commands := await self.begin_commands():
+            await self.connection.command(b"; ".join(commands))
 
     async def begin_commands(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
@@ -413,7 +413,7 @@ class AsyncTransaction:
             statements += await local_settings(connection, pooler)
         if pooler is None:
             return statements
-        await begin_through(pooler, connection, (*statements, *connection.index_plans.keep_in_transaction()))
+        await begin_through(pooler, connection, statements)
         return ()
 
     async def _begin_with_events(self) -> None:
@@ -422,7 +422,6 @@ class AsyncTransaction:
         if self.checkout.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status == IDLE:
             await call_sqlalchemy(connection.events.check_out_again, await self._begin_sql())
         if connection.pgconn.transaction_status == IDLE:
-            await connection.restore_planner()
             begin = await self._begin_sql()
             await (connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,)))
         if not connection.sqlalchemy.in_transaction():

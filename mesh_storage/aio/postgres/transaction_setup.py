@@ -53,7 +53,7 @@ async def local_settings(connection: AsyncServerConnection, pooler: Pooler | Non
     if deadline is None:
         return ()
     if connection.limits is None:
-        result = await connection.command(_LIMITS)  # A cursor would remove the library's planner settings.
+        result = await connection.command(_LIMITS)
         limits = (result.get_value(0, column) for column in range(result.nfields))
         connection.limits = tuple(None if limit is None else float(limit) for limit in limits)
     return _limits(deadline, *connection.limits)

@@ -55,6 +55,8 @@ from mesh_storage.util.durations import Duration
 _SWEEP_LIMIT = 10_000
 """The maximum number of rows examined by one bulk cleanup of deliveries that are expired, orphaned or out of attempts.
 """
+_FIRST_SEARCH_LIMIT = 40
+"""More deliveries than one device usually has, so that its first search is complete."""
 
 
 class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
@@ -414,8 +416,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                 if (has_discarded or is_blocked) and not has_swept:
                     if await self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
                         break  # Limit the duration of this call by leaving the remaining cleanup to the next claim.
-                    several, parameters["receiver"] = await self._receiver_parameter(receivers)
-                    statement = claim_sql.CLAIM_DELIVERABLE[several]
+                    statement = claim_sql.claim_deliverable(
+                        several=several, is_single_server=await self._is_single_server()
+                    )
                     has_swept = True
                 has_discarded = True
             elif len(locked) < requested and (floor == BEGINNING or not marks.restart_scan(queue)):
@@ -474,9 +477,27 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = await self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
             await self._discard(discard_sql.DISCARD_ORPHANED, orphaned)
-        several = len(receivers) > 1
-        parameters = {"receiver": receivers if several else receivers[0], "limit": _SWEEP_LIMIT}
-        return await self._discard_expired(await self._transaction.fetch_all(outcomes.EXPIRED_OF[several], parameters))
+        return await self._discard_expired(await self._find_expired(receivers))
+
+    async def _find_expired(self, receivers: list[str]) -> list[Row]:
+        """Return up to `_SWEEP_LIMIT` expired deliveries of the receivers.
+
+        One index has all expired deliveries, and another has those of the receivers. Either may have far more, so both
+        are searched with a growing limit until one search is complete.
+        """
+        several, receiver = await self._receiver_parameter(receivers)
+        searches = [(outcomes.SEARCH_OWN[several], receiver)]
+        if await self._is_single_server():
+            searches.insert(0, (outcomes.SEARCH_EXPIRED, receivers))
+        limit = _FIRST_SEARCH_LIMIT
+        while True:
+            for statement, receiver in searches:
+                parameters = {"receiver": receiver, "limit": limit, "wanted": _SWEEP_LIMIT}
+                ((examined, *columns),) = await self._transaction.fetch_all(statement, parameters)
+                found = [*zip(*columns, strict=True)] if columns[0] else []
+                if examined < limit or len(found) == _SWEEP_LIMIT:
+                    return found
+            limit *= 4
 
     async def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
         """Dead-letter deliveries that have no attempts left, until `wanted` claimable deliveries are found."""

@@ -497,5 +497,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         row = await self._transaction.fetch_one(statement, {"id": ids})
         assert row is not None, "the statement always returns one row"
         deleted, *heads = row
+        if deleted:
+            await self._transaction.execute(delete_sql.DELETE_OUTCOMES, {"id": deleted})
         await self._follow(heads)
-        return int(deleted)
+        return len(deleted)

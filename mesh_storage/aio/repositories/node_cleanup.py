@@ -13,7 +13,13 @@ class AsyncNodeCleanup(AsyncDeliveryQueue):
 
     async def remove(self, keys: set[str]) -> None:
         """Delete the states, routing entries and deliveries under those ids and names that no node has."""
-        unused = [key for (key,) in await self._transaction.fetch_all(removal_sql.UNUSED_KEYS, {"id": sorted(keys)})]
+        unused = await self._find_unused(keys)
+        if shared := sorted(keys.difference(unused)):
+            # Another transaction may be removing the other nodes with these names. The later one must clean up.
+            await self._transaction.fetch_all(removal_sql.LOCK_NAMES, {"name": shared})
+            if self._transaction.options.isolation == "repeatable read":
+                await self._transaction.fetch_all(removal_sql.CHECK_NAMESAKES, {"name": shared})
+            unused = await self._find_unused(keys)
         if not unused:
             return
         parameters = {"id": unused, IDENTITIES: [(key,) for key in unused]}
@@ -23,3 +29,6 @@ class AsyncNodeCleanup(AsyncDeliveryQueue):
         for group in await self._combine([[key] for key in unused]):
             several, receiver = await self._receiver_parameter(group)
             await self._cancel_by(delete_sql.CANCEL_ALL[several], {"receiver": receiver}, group)
+
+    async def _find_unused(self, keys: set[str]) -> list[str]:
+        return [key for (key,) in await self._transaction.fetch_all(removal_sql.UNUSED_KEYS, {"id": sorted(keys)})]

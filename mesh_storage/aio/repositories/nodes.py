@@ -147,8 +147,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         if any(isinstance(item, Node) for item in builtins.list[object](given)):
             raise InvalidInputError("node_ids must be ids, not nodes; pass node.id", field="node_ids")
         wanted = {validation.text("node_ids", node_id) for node_id in given}
-        locked = await self._transaction.fetch_all(removal_sql.LOCK_NAMESAKES, {"id": [*wanted]})
-        names = {node_id: name for node_id, name in locked if node_id in wanted}
+        locked = await self._transaction.fetch_all(removal_sql.LOCK_NODES, {"id": [*wanted]})
+        names = {row[0]: row[1] for row in locked}
         if not names:
             return 0
         if not self._path(DELETES).is_direct or self._transaction.has_session_objects:

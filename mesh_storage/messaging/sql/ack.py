@@ -9,7 +9,7 @@ from mesh_storage.messaging.sql.common import (
 )
 from mesh_storage.messaging.sql.outcomes import insert_outcomes
 from mesh_storage.messaging.sql.settle import IS_HELD, SET_ATTEMPTS, is_of_lease, lease_rows, match_one
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Plan, Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
 
@@ -64,7 +64,7 @@ ACK_WITH_RESULTS = statement(
 # takes 1.4 times as long as `ACK_UNKEYED`, 1.5 times as `ACK_ONE`, and 1.8 times as `ACK_ONE_WITH_RESULT`.
 ACK_UNKEYED = {several: statement(_acknowledge(_match_many(several=several))) for several in (False, True)}
 _ONE = f"WHERE {match_one()}"
-ACK_ONE = statement(_acknowledge(_ONE, returns=False))
+ACK_ONE = statement(_acknowledge(_ONE, returns=False), plan=Plan.ONE_ROW)
 ACK_ONE_WITH_RESULT = statement(_acknowledge(_ONE, result="CAST(:result AS bytea)"))
 
 

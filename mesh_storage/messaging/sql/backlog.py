@@ -22,7 +22,7 @@ from mesh_storage.messaging.sql.common import (
 )
 from mesh_storage.messaging.types import Backlog, Delivery, State
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Plan, Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 from mesh_storage.tables.validation import INT64_MAX, INT64_MIN
@@ -39,6 +39,10 @@ _WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
 _NO_MESSAGE = ", ".join(["NULL"] * len(MESSAGES.names))
 _JOINED = f"LEFT JOIN LATERAL ({find_message(MESSAGE_COLUMNS, 'd.message_id', ':receiver')}) AS m ON true"
 _IS_DUE = "d.available_at <= statement_timestamp()"
+_FEW = ":limit + 20"
+"""Sorting about one page of deliveries costs no more than returning it."""
+_NEAR = "10 * :limit + 100"
+"""A walk in send order is abandoned if fewer than about one delivery in ten matches."""
 _STORED: dict[State | None, tuple[tuple[str, ...], str]] = {
     None: (("'queued'", "'leased'", "'waiting'", "'dead'"), "true"),
     "due": (("'queued'", "'leased'"), _IS_DUE),
@@ -50,28 +54,57 @@ _STORED: dict[State | None, tuple[tuple[str, ...], str]] = {
 """Maps each public delivery state to its stored states, and to a condition on the due time."""
 
 
-def _open(state: State | None, also: str, *, of_one: bool, newest_first: bool) -> Statement:
-    stored_states, by_time = _STORED[state]
+def _select_part(state: State | None, stored: str, also: str, *, of_one: bool, newest_first: bool) -> str:
+    """Return the query for the next page of the deliveries that have one stored state."""
+    _, by_time = _STORED[state]
     comparison, order = _ORDER[newest_first]
+    in_state = is_listed(stored) if of_one else f"{STATE_OF_LISTS} = {stored}"
+    is_next = f"d.seq {comparison} :seq"
+    is_wanted = f"{by_time} AND {HAS_EXPIRED} IS NOT TRUE {also}"
+    rows = f"SELECT d.* FROM mesh_deliveries AS d WHERE {in_state} AND {is_next}"
+    in_order = f"ORDER BY {f'd.receiver {order}, ' * of_one}d.seq {order}"
+    if not of_one or stored != "'queued'" or state is None:
+        return f"{rows} AND {is_wanted} {in_order} LIMIT :limit"
+    # One index has a receiver's due or delayed deliveries, and another has the send order. They are sorted if there
+    # are few, or if they turn out to be rare in the send order.
+    timed = f"""
+        SELECT d.* FROM mesh_deliveries AS d WHERE receiver = :receiver AND state IN ('queued', 'leased') AND {by_time}
+        ORDER BY available_at, seq
+    """
+    return f"""
+        WITH timed AS MATERIALIZED (SELECT count(*) < {_FEW} AS are_few FROM ({timed} LIMIT {_FEW}) AS d),
+        near AS MATERIALIZED (
+            SELECT * FROM ({rows} {in_order} LIMIT {_NEAR}) AS d
+            WHERE NOT (SELECT are_few FROM timed) AND {is_wanted} LIMIT :limit
+        ), choice AS MATERIALIZED (
+            SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                ELSE (SELECT seq FROM ({rows} {in_order} LIMIT 1 OFFSET {_NEAR}) AS d) IS NOT NULL
+            END AS sorts FROM timed
+        )
+        SELECT * FROM near WHERE NOT (SELECT sorts FROM choice) UNION ALL (
+            SELECT * FROM ({timed} OFFSET 0) AS d
+            WHERE (SELECT sorts FROM choice) AND state = 'queued' AND {is_next} AND {is_wanted}
+            ORDER BY d.seq {order} LIMIT :limit
+        )
+    """
+
+
+def _open(state: State | None, also: str, *, of_one: bool, newest_first: bool) -> Statement:
+    stored_states, _ = _STORED[state]
+    _, order = _ORDER[newest_first]
     parts = " UNION ALL ".join(
-        f"""(
-            SELECT d.* FROM mesh_deliveries AS d WHERE {is_listed(stored) if of_one else f"{STATE_OF_LISTS} = {stored}"}
-            AND {by_time} AND d.seq {comparison} :seq AND {HAS_EXPIRED} IS NOT TRUE {also}
-            ORDER BY {f"d.receiver {order}, " * of_one}d.seq {order} LIMIT :limit
-        )"""
-        for stored in stored_states
+        f"({_select_part(state, stored, also, of_one=of_one, newest_first=newest_first)})" for stored in stored_states
     )
-    page = statement(
+    return statement(
         f"""
         SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS if of_one else _NO_MESSAGE}, {_IS_DUE}
         FROM (SELECT * FROM ({parts}) AS d ORDER BY d.seq {order} LIMIT :limit) AS d {_JOINED * of_one}
         ORDER BY d.seq {order}
-        """
+        """,
+        # No index has the due or the delayed deliveries of all receivers in send order. Only statistics can tell
+        # whether they are few enough to sort, or common enough to find among the others.
+        plan=Plan.FREE if state in ("due", "delayed") and not of_one else Plan.LISTING,
     )
-    # No index has the due or the delayed deliveries in send order. Only statistics can tell whether they are few enough
-    # to sort, or common enough to find among the others.
-    page.by_index = of_one or state not in ("due", "delayed")
-    return page
 
 
 _ORDER = {False: (">", "ASC"), True: ("<", "DESC")}
@@ -121,7 +154,10 @@ REDRIVE = _redrive("message_id = ANY(:id)")
 
 def _dead(message: str, join: str, rest: str) -> Listed:
     select = f"SELECT {DELIVERY_COLUMNS}, {message} FROM mesh_deliveries AS d {join} WHERE d.state = 'dead'"
-    return {skips: statement(f"{select} {also} AND {rest} LIMIT :limit") for skips, also in _WITH_MESSAGE.items()}
+    return {
+        skips: statement(f"{select} {also} AND {rest} LIMIT :limit", plan=Plan.LISTING)
+        for skips, also in _WITH_MESSAGE.items()
+    }
 
 
 DEAD = _dead(MESSAGE_COLUMNS, _JOINED, "d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
@@ -173,6 +209,7 @@ def _backlog(*, of_one: bool) -> Statement:
             ARRAY(SELECT key FROM held ORDER BY seq)
         FROM active, waiting, freed, dead, clock
         """,
+        plan=Plan.LISTING,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from functools import cache
 from typing import NamedTuple
 
 from mesh_storage.messaging.sql.common import (
@@ -16,7 +17,7 @@ from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.models import Message
 from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.models.inspection import columns_of
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Plan, Row, Statement
 from mesh_storage.tables.index_access import as_filter
 from mesh_storage.tables.pagination import MAX_ROWS
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP, TableStatements
@@ -29,7 +30,7 @@ HAS_EXPIRED = """(
 delivery that never expires."""
 MESSAGE_COLUMNS = ", ".join(f"m.{column.name}" for column in columns_of(Message))
 MESSAGES = TableStatements(Message)
-MESSAGES.select = Statement(find_message(MESSAGE_COLUMNS, ":key"), key="text")
+MESSAGES.select = Statement(find_message(MESSAGE_COLUMNS, ":key"), plan=Plan.ONE_ROW, key="text")
 MESSAGES.select_many = statement(find_messages(MESSAGE_COLUMNS, ids=":key"))
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
 _MESSAGE_ID = DELIVERY.index("message_id")
@@ -165,15 +166,17 @@ def _claim_of_several(also: str = "") -> Statement:
         f"""
         clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
         ahead AS MATERIALIZED (
-            SELECT count(*) < :limit + {AHEAD} AS is_all, max(available_at) AS until FROM (
-                SELECT available_at FROM mesh_deliveries
+            SELECT count(*) < :limit + {AHEAD} AS is_all, max(available_at) AS until,
+                (array_agg(seq))[count(*)] AS until_seq
+            FROM (
+                SELECT available_at, seq FROM mesh_deliveries
                 WHERE {_DUE_OF_ALL} AND (available_at, seq) >= (:floor, 0)
                 ORDER BY available_at, seq LIMIT :limit + {AHEAD}
             ) AS first
         ), near AS MATERIALIZED (
             SELECT receiver, {_COLUMNS} FROM mesh_deliveries
-            WHERE {_CLAIMABLE_OF_ALL} AND available_at <= (SELECT until FROM ahead)
-            AND (available_at, seq) >= (:floor, 0)
+            WHERE {_CLAIMABLE_OF_ALL} AND (available_at, seq) >= (:floor, 0)
+            AND (available_at, seq) <= ((SELECT until FROM ahead), (SELECT until_seq FROM ahead))
             AND {as_filter("receiver = ANY (SELECT unnest(:receiver))")} {also}
             ORDER BY available_at, seq LIMIT :limit FOR UPDATE SKIP LOCKED
         ), heads AS MATERIALIZED (
@@ -209,11 +212,13 @@ def _claim_of_several(also: str = "") -> Statement:
 
 CLAIM_OF_SEVERAL = _claim_of_several()
 """The variant of `CLAIM` for several receivers. A distributed database rejects this statement."""
-CLAIM_DELIVERABLE = {
-    False: _claim_of_one(f"AND {_is_deliverable(several=False)}"),
-    True: _claim_of_several(f"AND {_is_deliverable(several=True)}"),
-}
-"""Variants of `CLAIM` that skip expired and orphaned deliveries. Use the key False in a distributed database."""
+
+
+@cache
+def claim_deliverable(*, several: bool, is_single_server: bool) -> Statement:
+    """Return the claim for one or `several` receivers that skips expired and orphaned deliveries."""
+    also = f"AND {_is_deliverable(several=is_single_server)}"
+    return _claim_of_several(also) if several else _claim_of_one(also)
 
 
 # For 16 callers, separate statements take 3 times as long.
@@ -305,9 +310,9 @@ DUE_BY_RECEIVER = statement(
     ) AS due GROUP BY receiver ORDER BY min(available_at), min(seq)
     """,
     planned_by_length=True,  # Citus queries only the workers that store these receivers.
+    plan=Plan.FREE,  # Either index can be the better one, depending on the backlog of other receivers.
 )
 """Selects the deliveries that have been due the longest and counts them per receiver, without locking any rows."""
-DUE_BY_RECEIVER.by_index = False  # Either index can be the better one, depending on the backlog of other receivers.
 BEFORE = statement("SELECT clock_timestamp() - make_interval(secs => :seconds)")
 """Returns the server time minus `seconds`. A claim that found no deliveries uses this query to compute when it started.
 """

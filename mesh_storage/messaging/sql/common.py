@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from mesh_storage.models.delivery_tables import HAS_LISTED_STATE, STATE_OF_LISTS
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Plan, Statement
 from mesh_storage.tables.index_access import as_filter, in_shard, seek, seek_next
 
 _TYPES = {"token": "bigint", "next_token": "bigint", "floor": "timestamptz", "stored_at": "timestamptz"}
@@ -24,10 +24,10 @@ _ELEMENTS = {
 _OF_ARRAYS = re.compile(r"(?:unnest|ANY)\((:[\w:, ]+)\)")
 
 
-def statement(sql: str, *, planned_by_length: bool = False, **types: str) -> Statement:
+def statement(sql: str, *, planned_by_length: bool = False, plan: Plan | None = None, **types: str) -> Statement:
     """Build a statement, inferring parameter types from their names. Parameters of `unnest` and `ANY` are arrays."""
     arrays = {name: f"{_ELEMENTS[name]}[]" for name in re.findall(r"\w+", " ".join(_OF_ARRAYS.findall(sql)))}
-    return Statement(sql, planned_by_length=planned_by_length, **(_TYPES | arrays | types))
+    return Statement(sql, planned_by_length=planned_by_length, plan=plan, **(_TYPES | arrays | types))
 
 
 def is_delivery(row: str, condition: str = "true", *, several: bool) -> str:

@@ -82,11 +82,14 @@ DELETE = _build_delete(
         SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting'
         UNION ALL SELECT receiver, key, 0 FROM lanes WHERE is_new
     )
-    SELECT (SELECT count(*) FROM deleted), {_HEADS}
+    SELECT ARRAY(SELECT CAST(id AS text) FROM deleted), {_HEADS}
     """,
 )
-"""Deletes messages and their deliveries. Returns the message count and the deleted deliveries that were first in their
+"""Deletes messages and their deliveries. Returns the message ids and the deleted deliveries that were first in their
 ordering groups."""
+DELETE_OUTCOMES = statement("DELETE FROM mesh_outcomes WHERE message_id = ANY(:id)")
+"""Follows `DELETE`, whose snapshot lacks the results of the acknowledgments that it waited for. It cannot replace
+`forgotten`, because a policy may show a result only while its message exists."""
 
 
 _IS_UNLEASED = f"(state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP})"

@@ -13,6 +13,7 @@ from typing import Literal
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import (
     find_messages,
+    is_listed,
     statement,
 )
 from mesh_storage.messaging.sql.settle import is_of_lease, lease_rows, unnest_rows
@@ -176,17 +177,34 @@ COUNT = _count(f"({_OPEN_STATES}) AS unsettled")
 OPEN_STATES = statement(f"SELECT array_agg(receiver), array_agg(state) FROM ({_OPEN_STATES} OFFSET 0) AS unsettled")
 COUNT_GIVEN = _count(unnest_rows("unsettled", "receiver", "state"))
 """The variant of `COUNT` for a distributed database, which takes the result of `OPEN_STATES`."""
-_EXPIRED = f"""
-    SELECT receiver, message_id, token FROM mesh_deliveries WHERE {HAS_EXPIRED} {{}} ORDER BY expires_at LIMIT :limit
-"""
-EXPIRED = statement(_EXPIRED.format(""))
-EXPIRED_OF = {
-    False: statement(_EXPIRED.format("AND receiver = :receiver")),
-    # The array is wrapped in a subquery, so that the server builds a hash table of the receivers. With a plain array,
-    # the server would compare each row with every array element.
-    True: statement(_EXPIRED.format(f"AND {as_filter('receiver = ANY (SELECT unnest(:receiver))')}")),
+_EXPIRED = f"FROM mesh_deliveries WHERE {HAS_EXPIRED} ORDER BY expires_at LIMIT :limit"
+EXPIRED = statement(f"SELECT receiver, message_id, token {_EXPIRED}")
+
+
+def _build_search(rows: str, is_wanted: str) -> Statement:
+    """Return the query for the number of `rows`, and for arrays that identify the first `:wanted` matching ones."""
+    names = ("receiver", "message_id", "token")
+    arrays = ", ".join(f"(array_agg({name}) FILTER (WHERE {is_wanted}))[1\\:CAST(:wanted AS int)]" for name in names)
+    return statement(f"SELECT count(*), {arrays} FROM ({rows}) AS d")
+
+
+def _select_own(receiver: str) -> str:
+    return " UNION ALL ".join(
+        f"(SELECT * FROM mesh_deliveries WHERE {is_listed(state, receiver)} ORDER BY receiver, seq LIMIT :limit)"
+        for state in ("'queued'", "'leased'", "'waiting'")
+    )
+
+
+# The array is wrapped in a subquery, so that the server builds a hash table of the receivers.
+SEARCH_EXPIRED = _build_search(f"SELECT * {_EXPIRED}", "receiver = ANY (SELECT unnest(:receiver))")
+"""Searches the first `limit` expired deliveries for those of the receivers."""
+SEARCH_OWN = {
+    False: _build_search(_select_own(":receiver"), HAS_EXPIRED),
+    True: _build_search(
+        f"SELECT own.* FROM unnest(:receiver) AS name, LATERAL ({_select_own('name')}) AS own LIMIT :limit", HAS_EXPIRED
+    ),
 }
-"""Selects the expired deliveries of one receiver (False) or of several receivers (True)."""
+"""Searches `limit` deliveries of one receiver (False) or of several (True) for the expired ones."""
 _SAMPLE = "mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ {} / greatest({}, 1))::real)"
 _SHARD_SIZE = "(SELECT pg_relation_size(tableoid) FROM mesh_outcomes LIMIT 1)"  # The coordinator's table is empty.
 SOME = StatementVariants(

@@ -18,7 +18,7 @@ from mesh_storage.messaging.sql.common import (
 from mesh_storage.models import Message
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.orm.model_info import model_of
-from mesh_storage.postgres.statement import Statement
+from mesh_storage.postgres.statement import Plan, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.index_access import seek, seek_next
 from mesh_storage.tables.insert_template import InsertTemplate
@@ -66,9 +66,9 @@ _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
 DIGEST_COLUMNS = MESSAGE_COLUMNS.replace("m.content", "sha256(m.content)")
 # The query also filters by receiver, because in a distributed database other receivers may have messages with the same
 # id.
-SELECT_STORED = Statement(find_message(DIGEST_COLUMNS, ":id", ":to_node"), id="text")
+SELECT_STORED = Statement(find_message(DIGEST_COLUMNS, ":id", ":to_node"), plan=Plan.ONE_ROW, id="text")
 SELECT_MANY = statement(find_messages(DIGEST_COLUMNS))
-CREATED_AT = Statement(find_message("created_at", ":id"), id="text")
+CREATED_AT = Statement(find_message("created_at", ":id"), plan=Plan.ONE_ROW, id="text")
 """Returns one row if a message with the given id exists."""
 IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)
 """Selects only the ids of messages, for a `Listing`."""
@@ -115,7 +115,8 @@ class MessageListingStatements:
             condition = f"({sort_key}) < ({start}) AND " * has_start + "timestamp >= :first"
             rows = self._within(_SELECT, condition, order, " DESC")
         page = _build_listing(f"{rows} LIMIT :limit")
-        page.by_index = "to_node" not in order  # No index ends with the receiver, so that order needs a sort.
+        if "to_node" in order:  # No index ends with the receiver, so that order needs a sort.
+            page.plan = Plan.FREE
         return page
 
     def _within(self, select: str, condition: str, order: tuple[str, ...], direction: str = "") -> str:
@@ -124,7 +125,7 @@ class MessageListingStatements:
 
 
 def _build_listing(sql: str) -> Statement:
-    return Statement(sql, time="bigint", first="bigint", last="bigint", limit="integer")
+    return Statement(sql, plan=Plan.LISTING, time="bigint", first="bigint", last="bigint", limit="integer")
 
 
 _LISTINGS: dict[tuple[tuple[str, ...], bool], MessageListingStatements] = {

@@ -9,6 +9,8 @@ from mesh_storage.errors import InvalidInputError, StorageTimeoutError
 from mesh_storage.postgres.transaction.fence import Fence
 from mesh_storage.util.flags import flag_error
 
+_RESOLUTION_S = 0.001
+
 Isolation = Literal["read committed", "repeatable read", "serializable"]
 """The isolation levels (PostgreSQL manual, 13.2)."""
 Durability = Literal["strict", "relaxed"]
@@ -72,11 +74,11 @@ class TransactionOptions(NamedTuple):
         Raises:
             StorageTimeoutError: No time remains.
         """
-        if self.timeout is None:
+        if self.timeout is None or seconds < _RESOLUTION_S / 2:
             return self
         if seconds >= self.timeout:
             raise StorageTimeoutError("the unit of work exceeded its timeout")
-        return self._replace(timeout=max(0.001, round(self.timeout - seconds, 3)))
+        return self._replace(timeout=max(_RESOLUTION_S, round(self.timeout - seconds, 3)))
 
     def check_writable(self) -> None:
         if self.read_only:
