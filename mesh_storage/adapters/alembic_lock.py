@@ -79,7 +79,7 @@ def _excluding_other_threads() -> Generator[None]:
 def _wait_and_enter(environment: Any) -> Any:
     with _LOCK:
         _lock_until_exit(environment)
-        return (_replaced[0] if _replaced else type(environment).__enter__)(environment)
+        return _replaced[0](environment) if _replaced else environment.__enter__()
 
 
 def _lock_until_exit(environment: Any) -> None:

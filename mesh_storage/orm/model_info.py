@@ -337,7 +337,7 @@ class ModelInfo(Generic[M]):
     def where_equal(self, rows: Rows, key: Mapping[Any, Any]) -> Rows:
         """Filter by the values of columns. If they are a library table's composite key, admit only its index."""
         for index in LIBRARY_OBJECTS.intersection(self.table.indexes):
-            if index.unique and len(key) > 1 and {*index.columns} == key.keys():
+            if index.unique and len(key) > 1 and {*index.columns} == {*key}:
                 return seek_key(rows, {column: key[column] for column in index.columns})
         return rows.where(*(column == value for column, value in key.items()))
 

@@ -32,7 +32,7 @@ def _build_assignments(values: dict[str, str]) -> bytes:
 
 def _choose_values(listed_tables: frozenset[str]) -> dict[str, str]:
     """Return the SQL for the value of each setting."""
-    values = dict.fromkeys(DISABLED, "'off'")
+    values: dict[str, str] = dict.fromkeys(DISABLED, "'off'")
     if may_sort := " OR ".join(_MAY_SORT.format(table) for table in sorted(listed_tables)):
         values |= {name: f"CASE WHEN {may_sort} THEN current_setting('{name}') ELSE 'off' END" for name in _SORTS}
         # A cached plan would serve all tenants, whatever their sizes are.
