@@ -306,7 +306,8 @@ def test_terminated_session_rolls_back_handler_without_counting_attempt(storage:
         if handled.count(handled[-1]) == 1:
             raw.execute(
                 "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
-                "WHERE datname = current_database() AND state = 'idle in transaction' AND query LIKE '%mesh_consensus%'"
+                "WHERE datname = current_database() AND state = 'idle in transaction' "
+                "AND pid IN (SELECT pid FROM pg_locks WHERE relation = 'mesh_consensus_log'::regclass)"
             )
 
     send(storage, 1, 2, 3)

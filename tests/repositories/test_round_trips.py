@@ -22,6 +22,7 @@ from sqlalchemy import text
 
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.aio.postgres.deadline_connection import AsyncDeadlineConnection
+from mesh_storage.messaging.sql.claim import DISTRIBUTED
 from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
 from mesh_storage.testing import Databases
 from tests.support import sync_api
@@ -219,6 +220,9 @@ def test_each_transaction_mode_takes_expected_round_trips_and_statements(opened:
         # Servers before PostgreSQL 17 have no `transaction_timeout`.
         if connection.info.server_version < 170_000 and not opened.pooled:
             expected["with a timeout"] = Cost(2, 3)
+        # On Citus, the reset of a session cannot share the round trip of the commit.
+        if connection.execute(DISTRIBUTED).fetchone() == (True,) and not opened.pooled:
+            expected |= dict.fromkeys(("with a session", "read-only, with a session"), Cost(4, 4))
     assert costs == expected
 
 
