@@ -34,6 +34,8 @@ class Case:
     """A fixed number of other rows that the call reads by design."""
     is_repeatable: bool = True
     """Whether a second run has the same work to do."""
+    passed_over: tuple[str, ...] = ()
+    """The indexes whose pages the call may pass over. Their rows still count."""
 
 
 class Rows:

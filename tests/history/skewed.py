@@ -61,6 +61,9 @@ def adapt(case, history):
     """Return a case with the allowances that it needs among the skewed rows."""
     if case.name == "messages.claim of busy and idle":  # It first looks through the broadcast.
         return replace(case, lookahead=3 * LOOKAHEAD)
+    # PostgreSQL 15 fetches no row beyond `(available_at, seq) <= ...`, but stops only at the next due time.
+    if case.name in ("messages.claim of two in a broadcast", "messages.claim of idle receivers"):
+        return replace(case, passed_over=("mesh_deliveries_due_idx",))
     # No index has both ends of a route, so only statistics can tell which end is the hub. Since PostgreSQL 17, an
     # UPDATE by id may also pass over the hub's part of such an index.
     if history != "accurate" and case.name.startswith(("routes.between a ", "routes.update_many")):
