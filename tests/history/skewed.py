@@ -5,6 +5,7 @@ from dataclasses import replace
 from mesh_storage import Node
 from tests.history.background import ITEMS, insert, render_deliveries, sql_id
 from tests.history.case import Case, page_twice
+from tests.history.cases import CASES as USUAL_CASES
 from tests.history.cases_messages import LOOKAHEAD
 from tests.support.repository_calls import id_of
 
@@ -71,7 +72,7 @@ def adapt(case, history):
     return case
 
 
-CASES = [
+_OWN_CASES = [
     Case("nodes.get_by_name of a namesake", lambda repo, rows: repo.get_by_name("gateway", list_meshes(rows)[0])),
     Case("routes.between a hub and a spoke", lambda repo, rows: repo.between(HUB, choose_gateway(rows)), 2),
     Case("routes.between a spoke and a hub", lambda repo, rows: repo.between(choose_gateway(rows), HUB), 2),
@@ -94,3 +95,6 @@ CASES = [
         lookahead=2 * LOOKAHEAD,
     ),
 ]
+# The skew only lengthens the change log. While another test on the server has a transaction open, each step of the
+# log's compaction passes over the dead entries of the earlier steps, so its reads would depend on that test.
+CASES = [*_OWN_CASES, *(case for case in USUAL_CASES if case.name != "storage.maintain old rows")]

@@ -66,7 +66,7 @@ def check_case(case, databases):
 @pytest.mark.usefixtures("always_batched", "no_timers")
 @pytest.mark.parametrize(("history", "variant"), RUNS)
 def test_calls_read_only_their_own_rows(mesh_storage_databases, service, history, variant):
-    known = [skewed.adapt(case, history) for case in (*skewed.CASES, *CASES)] if variant == "skewed" else CASES
+    known = [skewed.adapt(case, history) for case in skewed.CASES] if variant == "skewed" else CASES
     cases = [case for case in known if re.search(os.environ.get("HISTORY_CASES", ""), case.name)]
     assert cases, "HISTORY_CASES matches no case"
     options = {"history": history, "variant": variant, "cases": cases}
