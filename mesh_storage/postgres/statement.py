@@ -55,7 +55,7 @@ class Plan(Enum):
     LISTING = auto()
     """Like `FORCED`, but sorts are allowed under row-level security, where a policy's index may be better."""
     ONE_ROW = auto()
-    """A lookup by key, which is forced only until the server caches its plan. The settings would double its cost."""
+    """A lookup by key. It is forced only until the server caches its plan, and then sends nothing extra."""
 
 
 class Numbered(NamedTuple):

@@ -89,7 +89,7 @@ def _use_template(prepare: Prepare | None) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Generator[None, Any]:
-    """Follow a new override at once, because the session fixtures beside it are set up before those of a module."""
+    """Follow a new override at once, because the session fixtures of its directory are set up before any module's."""
     outcome = yield
     if fixturedef.argname == "mesh_storage_prepare" and outcome.excinfo is None:
         _use_template(outcome.get_result())

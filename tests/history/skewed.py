@@ -96,5 +96,5 @@ _OWN_CASES = [
     ),
 ]
 # The skew only lengthens the change log. While another test on the server has a transaction open, each step of the
-# log's compaction passes over the dead entries of the earlier steps, so its reads would depend on that test.
+# log's compaction rereads the dead entries of the earlier steps, so its reads would depend on that test.
 CASES = [*_OWN_CASES, *(case for case in USUAL_CASES if case.name != "storage.maintain old rows")]

@@ -115,7 +115,7 @@ def test_application_trigger_sees_the_usual_settings(mesh_storage_url, raw, tabl
         CREATE TABLE scopes (node_id text REFERENCES tokens ON DELETE CASCADE);
         CREATE TABLE seen (value text)
     """)
-    record = "INSERT INTO seen VALUES (current_setting('enable_seqscan')); RETURN NULL;"
+    record = "INSERT INTO public.seen VALUES (current_setting('enable_seqscan')); RETURN NULL;"
     with trigger(raw, record, f"TRIGGER audit AFTER DELETE ON {table}"), opened(mesh_storage_url) as storage:
         added = storage.nodes.add(node())
         raw.execute("INSERT INTO tokens VALUES (%s)", [added.id])
@@ -165,3 +165,18 @@ def test_service_works_on_a_hardened_database(mesh_storage_databases, service, p
             storage.nodes.add(node())
             assert storage.nodes.count() == 1
             assert storage.messages.claim("gw") == []
+
+
+@pytest.mark.one_server
+def test_trigger_on_node_states_sees_the_usual_settings(mesh_storage_url, raw):
+    raw.execute("CREATE TABLE seen (value text)")
+    record = "INSERT INTO public.seen VALUES (current_setting('enable_seqscan')); RETURN NULL;"
+    with (
+        trigger(raw, record, "TRIGGER audit AFTER DELETE ON mesh_node_state FOR EACH ROW"),
+        opened(mesh_storage_url) as storage,
+    ):
+        meshes = storage.meshes.add_many([Mesh(name="red"), Mesh(name="blue")])
+        first, _ = storage.nodes.add_many(Node(name="gw", ip_address="192.0.2.1", mesh_id=mesh.id) for mesh in meshes)
+        storage.node_states.put("gw", {})
+        storage.nodes.delete(first.id)
+    assert raw.execute("TABLE seen").fetchall() == [("on",)]
