@@ -27,7 +27,8 @@ _INSERTS = (
     """INSERT INTO mesh_deliveries (message_id, receiver, available_at)
        SELECT 'msg-00001', kind || padded, now() - interval '3 hours'
        FROM numbers, unnest(ARRAY['tied-', 'also-tied-']) AS kind""",
-    render_deliveries(_MESSAGE, "'gone-' || padded", "queued", due="-1 minute", expires=_LONG_AGO),
+    # A poll reads whatever became due in its window of one minute, so these rows stay well outside it.
+    render_deliveries(_MESSAGE, "'gone-' || padded", "queued", due="-30 minutes", expires=_LONG_AGO),
     render_deliveries(_MESSAGE, "'returning'", "queued", expires="now() - interval '1 minute'", where="chosen"),
     # Each of these receivers has a large backlog in one state, and its last deliveries in another.
     render_deliveries(_MESSAGE, "'planned'", "queued", due="2 days", where="n <= size - 5"),
