@@ -74,6 +74,7 @@ nav:
           - pgbouncer.md
           - caching.md
           - replicas.md
+          - scale-out.md
           - citus.md
   - Guarantees:
       - semantics.md
@@ -106,6 +107,7 @@ nav:
           - schema: reference/schema.md
           - backup: reference/backup.md
           - asgi: reference/asgi.md
+          - partition: reference/partition.md
           - topology: reference/topology.md
           - testing: reference/testing.md
       - Data and configuration:

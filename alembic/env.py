@@ -17,7 +17,7 @@ from sqlalchemy.dialects.postgresql import DOMAIN
 from mesh_storage import schema
 from mesh_storage.adapters.alembic import get_command, get_options
 from mesh_storage.adapters.alembic_lock import claim_environment
-from mesh_storage.errors import ConflictError, MeshStorageError
+from mesh_storage.errors import ConfigurationError, ConflictError, MeshStorageError
 from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility, database_choice, legacy_preflight, runner
@@ -130,6 +130,8 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
     if not upgrades():
         return
     location = table_lookup.locate(connection)
+    if table_lookup.is_schema_distributed(connection, location.namespace):
+        raise ConfigurationError(table_lookup.DISTRIBUTED_SCHEMA.format(location.namespace))
     current = location.revision or ""
     new_tables = ["mesh_consensus_log_stale"] if current < STALE else []  # The preflight check reports these.
     if collisions := table_lookup.describe_collisions(connection, location, ignored=new_tables):

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from mesh_storage.raft.types import HardState, Snapshot
     from mesh_storage.retention_sql import Maintained
     from mesh_storage.settings import Settings, SslMode
+    from mesh_storage.sharding.partitions import partition
     from mesh_storage.sync.cache.repositories import (
         Cached,
         CachedMeshes,
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from mesh_storage.sync.direct.view import StorageView
     from mesh_storage.sync.lease import Lease
     from mesh_storage.sync.mirror import Mirror
+    from mesh_storage.sync.repositories.delivery_queue import DeliveryIterator
     from mesh_storage.sync.repositories.model import Load
     from mesh_storage.sync.storage import MeshStorage
     from mesh_storage.sync.unit_of_work import UnitOfWork
@@ -133,6 +135,7 @@ __all__ += [
     "ConflictError",
     "Criterion",
     "Delivery",
+    "DeliveryIterator",
     "Durability",
     "Duration",
     "ForUpdate",
@@ -173,6 +176,7 @@ __all__ += [
     "UnavailableError",
     "UnitOfWork",
     "Watchable",
+    "partition",
 ]
 
 if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` would accept any attribute name.
@@ -185,6 +189,7 @@ if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` wo
         "Committed": "errors",
         "Criterion": "orm.criteria_cache",
         "Delivery": "messaging.types",
+        "DeliveryIterator": "sync.repositories.delivery_queue",
         "Durability": "postgres.transaction.options",
         "Duration": "util.durations",
         "ForUpdate": "orm.model_info",
@@ -213,6 +218,7 @@ if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` wo
         "StorageView": "sync.direct.view",
         "UnitOfWork": "sync.unit_of_work",
         "Watchable": "changefeed.types",
+        "partition": "sharding.partitions",
     }
 
     def __getattr__(name: str) -> object:

@@ -192,6 +192,8 @@ class Health:
     missing_indexes: tuple[str, ...] = ()
     """The names of the library's indexes that are missing or invalid, except those of constraints. They do not affect
     `ok`."""
+    distributed_schema: str | None = None
+    """The name of the library's schema if Citus distributes it as a whole, which makes writes fail."""
 
     @property
     def advice(self) -> tuple[str, ...]:  # noqa: C901 - one branch for each finding
@@ -221,6 +223,8 @@ class Health:
             advice.append(
                 f"Citus workers are not responding: {', '.join(self.silent_workers)}; restart or replace them"
             )
+        if self.distributed_schema:
+            advice.append(table_lookup.DISTRIBUTED_SCHEMA.format(self.distributed_schema))
         if self.changed_collations:
             refresh = (f"ALTER {collation} REFRESH" for collation in self.changed_collations)
             statements = (
@@ -265,13 +269,15 @@ class Health:
     def ok(self) -> bool:
         """Whether the database is connected and writable, its schema is compatible, and this role can read its tables.
 
-        In addition, `broken`, `changed_collations` and `silent_workers` must be empty, and `nodes` must not be hidden
-        for lack of any policy.
+        In addition, `broken`, `changed_collations`, `silent_workers` and `distributed_schema` must be empty, and
+        `nodes` must not be hidden for lack of any policy.
 
         Write privileges are not required, because the role may be read-only. See `missing_privileges`.
         """
         readable = not any(privilege.startswith("SELECT") for privilege in self.missing_privileges)
-        fits = schema.fits(self.revision, self.oldest_release) and not self.silent_workers
+        fits = (
+            schema.fits(self.revision, self.oldest_release) and not self.silent_workers and not self.distributed_schema
+        )
         intact = not self.broken and not self.changed_collations and not self._has_closed_nodes
         return self.connected and self.writable and fits and readable and intact
 

@@ -67,6 +67,7 @@ EVENT_MEANINGS = {
     "settings": "Unknown variables were ignored.",
     "sharing_disabled": "A listener [turned batching off](listeners.md#listeners-and-batching).",
     "slow_unit_of_work": "A unit of work was slow.",
+    "long_poll": "An outage began or ended while long polls or subscriptions were waiting.",
     "task": "A run failed or stalled, or an outage began or ended.",
     "watch": "An outage began or ended.",
 }

@@ -286,12 +286,14 @@ def pages() -> dict[str, str]:
     """Return the contents of each reference page, keyed by file name."""
     errors = [getattr(mesh_storage, name) for name in mesh_storage.__all__ if name.endswith("Error")]
     types = [*(getattr(mesh_storage, name) for name in RESULTS), Maintained, Manifest, mesh_storage.Telemetry, *errors]
+    types.insert(len(RESULTS), mesh_storage.DeliveryIterator)
     parts = {
         title: [part for name, kind in classes.items() for part in described(name, kind, model, needs_example=True)]
         for title, (classes, model) in CALLS.items()
     } | {
         "cache": [part for name, kind in CACHED.items() for part in described(name, kind, needs_example=True)],
         "types": [aliases(), *(part for kind in types for part in described(kind.__name__.lower(), kind))],
+        "partition": [call("mesh_storage.partition", mesh_storage.partition).replace("### ", "## ", 1)],
         "schema": module(schema),
         "asgi": module(asgi),
         "backup": module(backup),

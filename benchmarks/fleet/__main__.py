@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
-from benchmarks.fleet import projection, report
+from benchmarks.fleet import report
 from benchmarks.fleet.client import SERVICES
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import FEATURES, Plan
@@ -37,17 +37,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _update_page(path: Path, results: Sequence[report.Result]) -> None:
-    page = path.read_text()
-    is_citus_page = projection.MARKER in page
-    results = [result for result in results if (result.plan.workers is not None) == is_citus_page]
+    results = [result for result in results if result.plan.workers is None]
     if not results:
-        sys.exit(f"--json has no results for {path}: save runs {'with' if is_citus_page else 'without'} --workers")
-    if is_citus_page:
-        path.write_text(projection.update_page(page, results))
-    else:
-        path.write_text(update_page(page, results))
-        if steady := [result for result in results if not result.plan.soak]:
-            path.with_suffix(".svg").write_text(report.draw(steady))
+        sys.exit(f"--json has no results for {path}: save runs without --workers")
+    path.write_text(update_page(path.read_text(), results))
+    if steady := [result for result in results if not result.plan.soak]:
+        path.with_suffix(".svg").write_text(report.draw(steady))
 
 
 def _run_repeatedly(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:

@@ -72,6 +72,12 @@ class Client:
         self._nodes = [format_node_id(number) for number in range(plan.online)]
         random.Random(0).shuffle(self._nodes)  # Nodes do not report in the order of their rows.
         self._own_nodes = self._nodes[index :: plan.processes]
+        self._receivers = self._nodes[: plan.command_receivers]
+        if plan.partitioned:
+            from mesh_storage import partition  # Earlier releases run this file too, and lack this function.
+
+            self._own_nodes = [node for node in self._nodes if partition(node, plan.processes) == index]
+            self._receivers = self._own_nodes
         self._probes = [format_node_id(plan.nodes + number) for number in range(PROBES)]
         self._sent = bytearray(plan.commands)
         self._acknowledged = bytearray(plan.commands)
@@ -109,6 +115,7 @@ class Client:
     async def start(self, begun: float) -> None:
         """Start the traffic. Heartbeats continue after the last command, so that they overlap with the broadcast."""
         self._begun = begun
+        begun += self._plan.tick * self._random.random()  # The bursts of the processes do not coincide.
         self._spawn_loop(self._generate(self._send_heartbeat, begun, HEARTBEAT_EVERY_S, sys.maxsize))
         self._spawn_loop(self._generate(self._send_command, begun, COMMAND_EVERY_S, self._plan.commands))
         if self._index == 0 and not isinstance(self._service, HttpService):  # HTTP processes run their own tasks.
@@ -258,7 +265,7 @@ class Client:
             self._sample.heartbeats.record(monotonic() - due)
 
     async def _send_command(self, number: int, due: float) -> None:
-        node = self._nodes[self._random.randrange(self._plan.command_receivers)]
+        node = self._random.choice(self._receivers)
         call = self._service.send(f"{COMMAND_PREFIX}{number:010}", node, COMMAND_CONTENT.pack(number, due))
         if await self._attempt("send", call):
             self._sent[number] = 1

@@ -119,11 +119,12 @@ class FeatureService(LibraryService):
     """The library's service, which first selects the tenant and checks the token if the plan asks for that."""
 
     def __init__(self, storage: AsyncMeshStorage, plan: Plan) -> None:
-        from benchmarks.fleet.tokens import Authenticator
+        from benchmarks.fleet.tokens import Authenticator, CachingAuthenticator
 
         super().__init__(storage, plan)
         self.tenants = [str(number) for number in range(_TENANTS if "tenants" in plan.features else 1)]
-        self._authenticator = Authenticator(storage) if "tokens" in plan.features else None
+        authenticator = CachingAuthenticator if plan.cache_tokens else Authenticator
+        self._authenticator = authenticator(storage) if "tokens" in plan.features else None
 
     @classmethod
     @asynccontextmanager

@@ -79,6 +79,12 @@ class Plan:
     """Whether the nodes use WebSockets to reach the HTTP processes, instead of long polls."""
     latency_ms: float = 0
     """The time that a proxy adds to each round trip between the service and the database."""
+    partitioned: bool = False
+    """Whether each process serves, and sends commands to, only the nodes of its partition."""
+    cache_tokens: bool = False
+    """Whether tokens are cached, as in docs/scale-out.md."""
+    tick: float = 0
+    """The seconds between bursts of events, which give a small fleet the batches of a busy one, or 0 for none."""
 
     @property
     def transport(self) -> str:
@@ -145,6 +151,8 @@ class Plan:
     def schedule(self, number: int, every: float) -> float:
         """Return the second at which an event is due, if each node causes one such event in `every` seconds."""
         normal = number * every / self.nodes
+        if self.tick:
+            return normal // self.tick * self.tick
         if not self.overload_seconds:
             return normal
         compressed = min(max(0.0, normal - self.overload_start), self.overload_seconds * self.overload)

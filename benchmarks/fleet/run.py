@@ -146,15 +146,7 @@ def run_fleet(plan: Plan, url: str | None, *, reconnect: bool = False) -> Result
             server.reserve_first_worker()
         else:
             url = stack.enter_context(create_database(url, distributed=bool(plan.workers)))
-        service_url, revision = _populate_with(release, url, plan) if plan.roll else _populate(url, plan)
-        if plan.workers:
-            schema.distribute(url)
-        with psycopg.connect(url, autocommit=True) as connection:
-            connection.execute("VACUUM ANALYZE")
-            if server is not None:
-                connection.execute("CHECKPOINT")
-                if plan.workers:
-                    connection.execute("SELECT run_command_on_workers('CHECKPOINT')")
+        service_url, revision = set_up_database(url, plan, release, is_local=server is not None)
         if plan.latency_ms:
             service_url = stack.enter_context(add_latency(service_url, plan.latency_ms))
         clients = ClientGroup(stack, service_url, plan, release)
@@ -167,6 +159,20 @@ def run_fleet(plan: Plan, url: str | None, *, reconnect: bool = False) -> Result
         if reconnect and plan.http == 1 and result.holds:
             return replace(result, reconnect_seconds=_time_reconnection(clients))
         return result
+
+
+def set_up_database(url: str, plan: Plan, release: Path, *, is_local: bool) -> tuple[str, str]:
+    """Fill, distribute and analyze the database, and return the service's URL and the schema revision."""
+    service_url, revision = _populate_with(release, url, plan) if plan.roll else _populate(url, plan)
+    if plan.workers:
+        schema.distribute(url)
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("VACUUM ANALYZE")
+        if is_local:
+            connection.execute("CHECKPOINT")
+            if plan.workers:
+                connection.execute("SELECT run_command_on_workers('CHECKPOINT')")
+    return service_url, revision
 
 
 def _time_reconnection(clients: ClientGroup) -> float:
@@ -214,7 +220,8 @@ def _list_restarts(plan: Plan, clients: ClientGroup, url: str, server: LocalServ
     restarts.append(partial(_run_step, "restarted the server", server.restart))
     if plan.websockets:
         rollout = partial(roll_out, url, plan)
-        return [rollout, *restarts[:-1], partial(rollout, restarts[-1]), rollout]
+        first, *others, database = restarts
+        return [rollout, partial(rollout, first), *others, partial(rollout, database), rollout]
     return restarts
 
 
@@ -233,7 +240,7 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
     client_seconds = clients.read_cpu() - client_before
     generator_cpu = round((clients.read_generator_cpu() - generator_before) / elapsed, 3)
     server_seconds = [processes.cpu(pid) - before for pid, before in servers_before.items()]
-    event_cpu = _divide_cpu(client_seconds, server_seconds, total)
+    event_cpu = divide_cpu(client_seconds, server_seconds, total)
 
     # A claim whose reply was lost comes back only after its lease.
     patience = LEASE_S + RETRY_WITHIN_S if plan.is_disturbed else _DRAIN_S
@@ -294,7 +301,8 @@ def audit_alerts(plan: Plan, alerts: Sequence[int]) -> tuple[int, int]:
     return sum(number < plan.online for number in alerts), len(expected.difference(alerts))
 
 
-def _divide_cpu(client_seconds: float, server_seconds: Sequence[float], sample: Sample) -> EventCpu | None:
+def divide_cpu(client_seconds: float, server_seconds: Sequence[float], sample: Sample) -> EventCpu | None:
+    """Return the CPU per event of the sample, or None if the run was too short to measure it."""
     events = sample.commands.total() + sample.heartbeats.total()
     if not events or min(server_seconds, default=0) <= 0:
         return None

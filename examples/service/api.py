@@ -115,10 +115,16 @@ async def send_command(node_id: NodeId, command_id: str, text: Annotated[str, Bo
 @router.post("/nodes/{node_id}/commands/claim")
 async def claim_commands(
     node_id: NodeId, request: Request, storage: Storage, wait: Annotated[int, Query(le=30)] = 30
-) -> dict[str, str]:
-    """Wait up to `wait` seconds for a command, and return it by receipt. It is delivered again unless acknowledged."""
+) -> dict[str, dict[str, str]]:
+    """Wait up to `wait` seconds for a command, and return it by receipt.
+
+    A command is delivered again unless it is acknowledged, so the node needs its id to recognize a repetition.
+    """
     deliveries = await asgi.long_poll(storage, request.receive, node_id, wait=wait)
-    return {delivery.receipt: delivery.message.content.decode(errors="replace") for delivery in deliveries}
+    return {
+        delivery.receipt: {"id": delivery.message.id, "command": delivery.message.content.decode(errors="replace")}
+        for delivery in deliveries
+    }
 
 
 @router.delete("/nodes/{node_id}/receipts/{receipt}", status_code=status.HTTP_204_NO_CONTENT)

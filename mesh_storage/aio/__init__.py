@@ -23,6 +23,7 @@ from mesh_storage.aio.cache.repositories import (
 from mesh_storage.aio.direct.view import AsyncStorageView
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.mirror import AsyncMirror
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryIterator
 from mesh_storage.aio.storage import AsyncMeshStorage
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 
@@ -64,6 +65,7 @@ __all__ += [
     "AsyncCachedRoutes",
     "AsyncCachedRoutingTable",
     "AsyncCachedRuntimeConfig",
+    "AsyncDeliveryIterator",
     "AsyncLease",
     "AsyncMeshStorage",
     "AsyncMirror",

@@ -17,6 +17,7 @@ from mesh_storage.health import Health
 from mesh_storage.postgres.replication.wal import ServerState
 from mesh_storage.postgres.transaction.options import TransactionOptions
 from mesh_storage.schema.deploy import locate
+from mesh_storage.schema.table_lookup import is_schema_distributed
 
 
 async def check_health(pool: AsyncPool, replicas: list[AsyncReplica], workers: AsyncWorkerPools | None) -> Health:
@@ -77,6 +78,10 @@ async def _query_primary(pool: AsyncPool, *, with_position: bool) -> tuple[Healt
                     ((has_moved,),) = await transaction.fetch_all(health.MOVED_RESULTS)
                     facts = replace(facts, unmoved_results=not has_moved)
                 if has_citus:
+                    if await transaction.perform(
+                        call_sqlalchemy, is_schema_distributed, transaction.connection.sqlalchemy, tables.namespace
+                    ):
+                        facts = replace(facts, distributed_schema=tables.namespace)
                     silent = await transaction.fetch_all(health.WORKERS)
                     facts = replace(facts, silent_workers=tuple(name for (name,) in silent))
                 await transaction.fetch_one(health.ROOM)

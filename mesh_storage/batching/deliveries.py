@@ -1,4 +1,4 @@
-"""Batched calls on the delivery queue: `messages.claim` for one receiver, and `messages.ack`."""
+"""Batched calls on the delivery queue: `messages.claim` for one receiver, `messages.ack` and `messages.nack`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.sql.ack import ACK_WITH_RESULTS
 from mesh_storage.messaging.sql.claim import claim_each, read_delivery
 from mesh_storage.messaging.sql.sharded import RECORD
-from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_lease, check_receiver
+from mesh_storage.messaging.types import MAX_ATTEMPTS, Delivery, check_delay, check_lease, check_receiver
 from mesh_storage.postgres.statement import Parameters, Row, Step
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
@@ -138,7 +138,38 @@ class _Ack(Operation):
         return batch._replace(needs_transaction=True, follow_up=partial(_record_results, batch.parameters))
 
 
-def _leases_of(claims: Row, receiver: object, result: bytes | None) -> dict[Row, Row]:
+class _Nack(Operation):
+    """An item is a delivery or a receipt, the expected receiver and the delay. On Citus, each call runs separately."""
+
+    name = "messages.nack"
+    writes = is_sharded = drains_queue = True
+    weight = 4
+
+    def batch(self, items: list[Row]) -> BatchStatement | None:
+        leases: dict[Row, Row] = {}
+        keys: list[Row | None] = []
+        for claim, receiver, delay in items:
+            key, lease = next(iter(_leases_of((claim,), receiver, delay).items()), (None, ()))
+            if key is None or key in leases:  # The repeated call runs afterward, and sees the first one's outcome.
+                keys.append(None)
+            else:
+                keys.append(key)
+                leases[key] = lease
+        if not leases:
+            return None
+
+        def split(rows: list[Row]) -> list[Row | None]:
+            requeued = set(rows)
+            return [() if key in requeued else None for key in keys]
+
+        parameters = sorted_columns(("receiver", "message_id", "token", "delay"), [*leases.values()])
+        return BatchStatement(settle_sql.NACK_EACH, parameters, split)
+
+    def result(self, item: Row, row: Row) -> None:
+        """Return nothing, as `nack` does."""
+
+
+def _leases_of(claims: Row, receiver: object, value: object) -> dict[Row, Row]:
     """Return the parameters of a call by receiver and message id, or nothing if the call must run separately."""
     leases: dict[Row, Row] = {}
     for claim in claims:
@@ -153,7 +184,7 @@ def _leases_of(claims: Row, receiver: object, result: bytes | None) -> dict[Row,
             return {}
         if receiver is not None and receiver != lease[0]:
             return {}
-        leases[lease[:2]] = (*lease, result)
+        leases[lease[:2]] = (*lease, value)
     return leases if len(leases) == len(claims) else {}
 
 
@@ -170,6 +201,7 @@ def _record_results(parameters: Parameters, removed: list[Row]) -> Iterator[Step
 
 _CLAIM = _Claim()
 _ACK = _Ack()
+_NACK = _Nack()
 
 
 def check_claim(limit: object, lease: object, max_attempts: object) -> tuple[int, timedelta, int]:
@@ -196,3 +228,10 @@ def bind_ack(deliveries: Any, *, receiver: object = None, result: object = None)
     if deliveries.__class__ in (list, tuple) and 0 < len(deliveries) <= _MAX_DELIVERIES:
         return _ACK, None, (tuple(deliveries), receiver, result)
     return (_ACK, None, ((deliveries,), receiver, result)) if isinstance(deliveries, (str, Delivery)) else None
+
+
+def bind_nack(deliveries: Any, *, delay: object = None, receiver: object = None) -> Binding:
+    """Bind a call of `messages.nack` for one delivery with a delay, which a service makes for each lost connection."""
+    if delay is None or not isinstance(deliveries, (str, Delivery)):
+        return None
+    return _NACK, None, (deliveries, receiver, check_delay(delay))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mesh_storage.batching.deliveries import bind_ack
+from mesh_storage.batching.deliveries import bind_ack, bind_nack
 from mesh_storage.batching.entries import bind_merge_node_state, bind_put_node_state, bind_put_state
 from mesh_storage.batching.messages import bind_send, bind_store
 from mesh_storage.batching.operation import Bind
@@ -17,7 +17,13 @@ from mesh_storage.orm.model_info import ModelInfo, model_of
 from mesh_storage.orm.session_class import SessionFactory
 
 _OF_RUNTIME_TABLES: dict[str, dict[str, Bind]] = {
-    "messages": {"store": bind_store, "send": bind_send, "ack": bind_ack, **entry_reads("messages", MESSAGES)},
+    "messages": {
+        "store": bind_store,
+        "send": bind_send,
+        "ack": bind_ack,
+        "nack": bind_nack,
+        **entry_reads("messages", MESSAGES),
+    },
     "node_states": {
         "put": bind_put_node_state,
         "merge": bind_merge_node_state,

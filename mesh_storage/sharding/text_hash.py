@@ -20,9 +20,9 @@ def hash_text(text: str) -> int:
     end = len(data) - len(data) % _BLOCK.size
     a = b = c = _SEED + len(data)
     for x, y, z in _BLOCK.iter_unpack(data[:end]):
-        a = a + x
-        b = b + y
-        c = c + z
+        a = (a + x) & _MASK
+        b = (b + y) & _MASK
+        c = (c + z) & _MASK
         for bits in (4, 6, 8, 16, 19, 4):
             a, b, c = b, c + b, (a - c) ^ _rotate(c, bits)
     x, y, z = _BLOCK.unpack(data[end:].ljust(_BLOCK.size, b"\0"))

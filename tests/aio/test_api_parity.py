@@ -38,7 +38,9 @@ def test_aio_package_exports_async_version_of_every_sync_class() -> None:
         f"Async{name}"
         for name in [*repositories.__all__, "Cached", "Lease", "MeshStorage", "Mirror", "StorageView", "UnitOfWork"]
     }
-    assert set(aio.__all__) == expected | {f"Async{name}" for name in [*ORIGINALS, "CachedRepository", "Opening"]}
+    assert set(aio.__all__) == expected | {
+        f"Async{name}" for name in [*ORIGINALS, "CachedRepository", "DeliveryIterator", "Opening"]
+    }
 
 
 @pytest.mark.parametrize("name", ORIGINALS)

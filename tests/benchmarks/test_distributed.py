@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import distributed
-from benchmarks.fleet import projection, report
+from benchmarks.fleet import report, scale_out
 from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.ordering import audit_order
 from benchmarks.fleet.outage import OutageLog, count_lost
@@ -26,26 +26,14 @@ from tests.support.processes import ROOT
 needs_citus = pytest.mark.skipif(not os.environ.get("CITUS_BIN"), reason="CITUS_BIN is not set")
 
 
-def test_workers_table_projects_from_the_single_server_of_the_same_size(tmp_path: Path) -> None:
-    path = tmp_path / "citus.json"
-    bundled = report.load(ROOT / "benchmarks/fleet.json")[0]
-    report.save(path, bundled)
-    for nodes, server, workers in [(10, 100, []), (10, 200, [50]), (10, 25, [100, 125]), (20, 25, [50])]:
-        plan = Plan("library", nodes, 60, workers=len(workers))
-        report.save(path, replace(bundled, plan=plan, holds=True, event_cpu=EventCpu(9, server, workers)))
-    plan = Plan("library", 10, 60, workers=2, direct=True)
-    report.save(path, replace(bundled, plan=plan, holds=True, event_cpu=EventCpu(9, 10, [50, 50])))
-    page = tmp_path / "citus.md"
-    page.write_text(f"{projection.MARKER}\n\n| old |\n")
-    main(["--json", str(path), "--page", str(page)])
-    assert page.read_text().splitlines()[4:] == [
-        "| single server |  | 10 | yes | 9 µs | 100 µs |  | 1.00 |  |  |",
-        "| 1 | coordinator | 10 | yes | 9 µs | 200 µs | 50 µs | 0.50 | never | 0.50 |",
-        "| 2 | coordinator | 10 | yes | 9 µs | 25 µs | 125 µs | 0.80 | 3 workers | 4.00 |",
-        "| 2 | direct | 10 | yes | 9 µs | 10 µs | 50 µs | 2.00 | 1 worker | 10.00 |",
-        "| 1 | coordinator | 20 | yes | 9 µs | 25 µs | 50 µs | not measured | not measured | not measured |",
-    ]
-    assert not page.with_suffix(".svg").exists()
+def test_workers_table_projects_each_run_from_its_own_control():
+    def run(design, control, coordinator, workers):
+        return scale_out.Run(design, 10, 0.4, EventCpu(9, control, []), EventCpu(9, coordinator, workers))
+
+    runs = [run("partitioned", control, 10, [40, worker]) for control, worker in ((100, 50), (200, 50), (180, 60))]
+    _, _, partitioned, coordinator = scale_out.format_table([*runs, run("coordinator", 100, 200, [50])]).splitlines()
+    assert partitioned.endswith("| 3 | 180 µs | 50 µs | 10 µs | 3.00 | 18.0 |")
+    assert coordinator.endswith("| 1 | 100 µs | 50 µs | 200 µs | 0.50 | 0.5 |")
 
 
 def test_cost_table_compares_with_the_single_server_and_the_previous_release() -> None:
@@ -115,6 +103,15 @@ def test_cost_benchmark_measures_every_operation_on_a_single_server() -> None:
         costs = distributed.measure(server, {"new": ROOT}, tasks=4, seconds=0.1)["new"]
     assert list(costs) == list(OPERATIONS)
     assert all(client > 0 for client, _ in costs.values())
+
+
+@needs_citus
+@pytest.mark.slow
+@needs_linux("the benchmark reads /proc")
+def test_scale_out_benchmark_measures_every_server():
+    run = scale_out.measure("partitioned", workers=2, nodes=500, seconds=5, tick=0.4)
+    assert (len(run.control.workers), len(run.cluster.workers)) == (0, 2)
+    assert 0 < run.capacity <= run.ceiling
 
 
 @needs_citus

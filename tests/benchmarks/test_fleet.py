@@ -110,7 +110,7 @@ def test_http_fleet_survives_restarts_of_all_processes(options, capsys):
     main(["--nodes", "300", "--seconds", "12", "--http", "2", "--features", "tokens", "metrics", "--soak", *options])
     output = capsys.readouterr().out
     assert output.count("restarted an HTTP process") == 2
-    assert output.count("rolled out to 285 nodes") == (3 if options else 0)
+    assert output.count("rolled out to 285 nodes") == (4 if options else 0)
     assert "restarted the server" in output
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
 

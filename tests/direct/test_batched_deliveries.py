@@ -92,6 +92,35 @@ def test_rejected_acknowledgments_change_nothing_and_fail_alone(storage):
     assert ids(storage.messages.deliveries(state="leased")) == ["m-1", "m-2"]
 
 
+def test_requeues_share_a_statement_and_keep_their_own_delays(storage):
+    storage.messages.send(message(1), receivers=[*"pqr"])
+    delays = {"q": 3600, "p": 0, "r": timedelta(days=1)}
+    calls = [
+        partial(storage.messages.nack, storage.messages.claim(name)[0].receipt, receiver=name, delay=delay)
+        for name, delay in delays.items()
+    ]
+    with executed() as statements:
+        assert outcomes(storage, calls) == [None] * 3
+    assert sum("UPDATE mesh_deliveries" in sql for sql in statements) == 1
+    assert {delivery.receiver for delivery in storage.messages.deliveries(state="delayed")} == {"q", "r"}
+    (again,) = storage.messages.claim([*"pqr"], limit=9)
+    assert (again.receiver, again.attempts) == ("p", 2)
+
+
+def test_rejected_requeues_change_nothing_and_fail_alone(storage):
+    nack = partial(storage.messages.nack, delay=0)
+    storage.messages.send_many(map(message, range(3)))
+    repeated, foreign, outdated = storage.messages.claim("b", limit=3)
+    nack(outdated)
+    storage.messages.claim("b")
+    calls = [partial(nack, repeated)] * 2 + [partial(nack, foreign, receiver="other"), partial(nack, outdated)]
+    first, *errors = outcomes(storage, [*calls, partial(nack, "truncated")])
+    assert (first, *map(type, errors)) == (None, *[ConflictError] * 3, InvalidInputError)
+    assert ids(storage.messages.deliveries(state="leased")) == ["m-1", "m-2"]
+    with pytest.raises(InvalidInputError, match="delay"):
+        nack(foreign, delay=-1)
+
+
 @pytest.fixture
 def _only_the_cursor(monkeypatch):
     """Turn off the repeated lookups, which would find the deliveries of a few waiting receivers by themselves."""

@@ -96,6 +96,22 @@ def test_subscription_waits_through_an_outage_of_several_polls(open_storage, mes
     assert pauses[0] < pauses[2]
 
 
+@pytest.mark.extended
+def test_subscriptions_log_an_outage_once(open_storage, mesh_storage_url, tmp_path, caplog):
+    def list_levels():
+        return [record.levelname for record in caplog.records if getattr(record, "event", "") == "long_poll"]
+
+    caplog.set_level("INFO", "mesh_storage")
+    with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
+        with started(storage, [partial(next, storage.messages.subscribe(name), None) for name in "abc"]):
+            relay.stop()
+            eventually(list_levels)
+            relay.start()
+            eventually(lambda: "INFO" in list_levels())
+            storage.end_long_polls()
+        assert list_levels() == ["WARNING", "INFO"]
+
+
 def test_subscription_continues_after_a_wait_has_timed_out(mesh_storage_url):
     async def receive():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:

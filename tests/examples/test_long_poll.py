@@ -48,6 +48,17 @@ def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
     assert [*client.get(f"/commands/{command_id}", headers=OPERATOR).json().values()] == [["done", "up"]]
 
 
+def test_unconfirmed_command_returns_soon_until_its_third_attempt(tmp_path, mesh_storage_url, raw):
+    save_programs(tmp_path)
+    with serving("uvicorn service:app", tmp_path, mesh_storage_url) as (_, client):
+        command_id = client.post("/devices/gw-1/commands", content="reboot").text
+        replies = [client.post("/devices/gw-1/commands/claim").json() for _ in range(3)]
+        assert [command["id"] for reply in replies for command in reply.values()] == [command_id] * 3
+        assert raw.execute("SELECT available_at > now() + interval '30 s' FROM mesh_deliveries").fetchone() == (True,)
+        statuses = [client.post(f"/devices/gw-1/results/{next(iter(reply))}").status_code for reply in replies]
+        assert statuses == [409, 409, 200]
+
+
 @pytest.mark.parametrize(
     ("command", "number"),
     [

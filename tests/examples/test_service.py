@@ -242,7 +242,7 @@ def test_example_service_delivers_command_to_long_poll_in_another_process(servic
         assert not poll.done()
         service.send("PUT", f"/nodes/{a}/commands/c1", "reboot", 202)
         ((receipt, command),) = poll.result().items()
-    assert command == "reboot"
+    assert command == {"id": "c1", "command": "reboot"}
     service.send("DELETE", f"/nodes/{b}/receipts/{receipt}", None, 409)
     for _ in range(2):
         service.send("DELETE", f"/nodes/{a}/receipts/{receipt}", None)

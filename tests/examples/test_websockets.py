@@ -88,6 +88,23 @@ def test_disconnect_requeues_the_only_unanswered_command(start, command, mesh_st
     assert [result.result for id_ in sent for result in mesh_storage.messages.stream_results(id_)] == [b"up"] * 3
 
 
+@pytest.mark.parametrize("processes", [1, 2])
+def test_new_connection_gets_the_commands_of_an_abandoned_socket(start, processes):
+    clients = [start()[1] for _ in range(processes)]
+    path, headers = enroll(clients[0], "gw-1")
+    with open_socket(clients[0], path, headers) as abandoned:
+        taken = send_command(clients[0], path)
+        assert receive(abandoned)["id"] == taken
+        with open_socket(clients[-1], path, headers) as socket:
+            assert receive(socket)["id"] == taken  # This gives up long before the lease expires.
+            store(socket, type="result", id=taken)
+            assert read_close_code(abandoned) == 1013
+            for _ in range(2):
+                later = send_command(clients[0], path)
+                assert receive(socket)["id"] == later
+                store(socket, type="result", id=later)
+
+
 @on_both_servers
 def test_invalid_frames_and_tokens_end_only_their_own_connection(start, command):
     _, client = start(command, {"CHECK_S = 60": "CHECK_S = 0.2"})

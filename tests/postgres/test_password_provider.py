@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import secrets
 import subprocess
 import sys
@@ -31,7 +32,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from tests.schema.alembic_environment import Environment
 from tests.support.helpers import occupied
 from tests.support.postgres_servers import execute, new_replication
-from tests.support.processes import eventually
+from tests.support.processes import eventually, holds_in_a_child
 from tests.telemetry.recorder import Recorder
 
 pytestmark = pytest.mark.slow
@@ -293,3 +294,24 @@ def test_failing_provider_is_not_called_for_each_request(opens, account, hangs):
         works.set()
         assert len(calls) < 20
         assert storage.with_options(within=30).nodes.count() == 0
+
+
+def test_forked_child_calls_a_provider_that_failed_in_its_parent(account):
+    parent = os.getpid()
+    fails = threading.Event()
+
+    def provider():
+        if fails.is_set() and os.getpid() == parent:
+            raise OSError
+        return account.token
+
+    def read():
+        with storage.begin(timeout=10) as uow:
+            return uow.state.count() == 0
+
+    with MeshStorage.open(settings=account.settings(provider)) as storage:
+        fails.set()
+        for _ in range(10):
+            with pytest.raises(MeshStorageError):
+                read()
+        assert holds_in_a_child(read)

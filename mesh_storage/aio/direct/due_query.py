@@ -20,6 +20,7 @@ from mesh_storage.messaging.due_hint import HINT, SCOPE, ChecksumIndex
 from mesh_storage.messaging.sql.claim import DUE_BY_RECEIVER
 from mesh_storage.postgres.statement import Row
 from mesh_storage.postgres.transaction.options import TransactionOptions
+from mesh_storage.postgres.transaction.outage import track_long_polls
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.direct_layout import MissingShardError
 from mesh_storage.sharding.shard_map import ShardMap
@@ -69,6 +70,7 @@ class AsyncDueQuery:
         """The receivers for which the latest query has found new deliveries."""
         self._paused_until = -math.inf
         self._has_failed = False
+        self._outage = track_long_polls()
         self.unchecked: dict[str, None] = {}
         """The receivers that the next query looks up by name."""
         self.failure: MeshStorageError | None = None
@@ -92,6 +94,8 @@ class AsyncDueQuery:
         except MeshStorageError as error:
             logger.debug("delivery poll failed", exc_info=error)
             is_lasting = self._has_failed or not should_keep_polling(error)
+            if is_lasting and should_keep_polling(error):
+                self._outage.pause(error)
             if self.checksums is None:
                 self.failure = error if is_lasting else None
             elif is_lasting:  # The callers' own roles and connections may still work.
@@ -105,6 +109,7 @@ class AsyncDueQuery:
         self.is_known = self.checksums is not None
         self.succeeded_at = clock.now()
         self._has_failed = False
+        self._outage.over()
         return due
 
     async def _fetch_directly(self) -> Mapping[str, int] | None:

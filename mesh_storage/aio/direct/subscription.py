@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Self
+from typing import Any
 
 from mesh_storage.aio.direct.call import Target
 from mesh_storage.aio.direct.executor import AsyncCallExecutor
 from mesh_storage.aio.direct.long_poll import long_poll
+from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryIterator
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
@@ -23,7 +24,7 @@ _LONGEST_PAUSE_S = 1.0
 """A longer pause would delay a shutdown. Most of an outage is spent in the long poll, which sends nothing itself."""
 
 
-class AsyncSubscription:
+class AsyncSubscription(AsyncDeliveryIterator):
     """An iterator of deliveries. Unlike a generator, it remains usable after a wait for an item was cancelled."""
 
     __slots__ = ("_args", "_executor", "_is_closed", "_storage", "_target", "_was_idle")
@@ -35,9 +36,6 @@ class AsyncSubscription:
         self._args = args
         self._is_closed = False
         self._was_idle = False
-
-    def __aiter__(self) -> Self:
-        return self
 
     async def __anext__(self) -> Delivery:
         poller = self._executor.shared.poller

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable
 from dataclasses import replace
@@ -59,6 +60,16 @@ _FIRST_SEARCH_LIMIT = 40
 """More deliveries than one device usually has, so that its first search is complete."""
 
 
+class AsyncDeliveryIterator(AsyncIterator[Delivery]):
+    """The result of `subscribe`, which you can close like a generator."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    async def aclose(self) -> None:
+        """End the iteration after any pending wait."""
+
+
 class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     """The queue operations that the message repository, the consumer and maintenance share."""
 
@@ -104,7 +115,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         *,
         lease: Duration = LEASE,  # noqa: ARG002
         max_attempts: int = 10,  # noqa: ARG002
-    ) -> AsyncIterator[Delivery]:
+    ) -> AsyncDeliveryIterator:
         """Iterate over deliveries as they become due. Call it on a storage or a view, not on a unit of work.
 
         The iterator claims one delivery each time you ask for the next, so leaving the loop strands nothing. Settle

@@ -70,6 +70,15 @@ def build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_i
 
 
 NACK = build_update(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
+NACK_EACH = build_update(
+    f"""
+    UPDATE mesh_deliveries AS d
+    SET state = 'queued', available_at = least(d.expires_at, {CLOCK_TIMESTAMP} + lease.delay)
+    FROM {{leases}} WHERE {{held}}
+    """,
+    "delay",
+)[SEVERAL_RECEIVERS]
+"""Requeues the deliveries of batched calls, each with its own delay. A Citus coordinator cannot route it."""
 RETRY = build_update(
     f"""
     WITH lease AS MATERIALIZED (

@@ -13,6 +13,7 @@ from pydantic import SecretStr
 from mesh_storage.errors import UnavailableError
 from mesh_storage.settings.password_provider import PasswordProvider, required_arguments
 from mesh_storage.util.clock import now
+from mesh_storage.util.fork_safety import renew_after_fork
 from mesh_storage.util.redaction import Secret
 
 SOURCE = "password_source"
@@ -78,6 +79,11 @@ class PasswordSource:
         self._required = required_arguments(provider)
         self.backoffs = defaultdict[tuple[object, ...], ProviderBackoff](ProviderBackoff)
         """The state of the calls, by their arguments."""
+        renew_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Forget the parent's calls, whose threads do not exist in a child, and would therefore never end."""
+        self.backoffs.clear()
 
     @property
     def is_stalled(self) -> bool:

@@ -99,6 +99,21 @@ def track_watch(is_retryable: Callable[[MeshStorageError], bool] = is_unavailabl
     )
 
 
+def track_long_polls() -> Outage:
+    """Track the outages of the query that all long polls and subscriptions share."""
+    return Outage(
+        is_unavailable_or_timed_out,
+        lambda error, sqlstate: logger.warning(
+            "long polls and subscriptions interrupted; they will resume automatically",
+            extra={"event": "long_poll", "error": error, "sqlstate": sqlstate},
+        ),
+        lambda attempts, seconds: logger.info(
+            "long polls and subscriptions resumed",
+            extra={"event": "long_poll", "attempts": attempts, "duration_s": seconds},
+        ),
+    )
+
+
 def track_consumer(receiver: str) -> Outage:
     """Track the outages of a loop that consumes deliveries."""
     # The consumer also continues after a commit that the synchronous standby did not confirm. This is safe because
