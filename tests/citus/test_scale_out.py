@@ -60,7 +60,7 @@ def test_upgrade_and_health_report_a_distributed_schema(own_servers):
         url = f"{admin}?options=-csearch_path%3Dtenant"
         with pytest.raises(ConfigurationError, match="citus_schema_undistribute"):
             schema.upgrade(url)
-        assert sql(admin, "SELECT FROM pg_tables WHERE schemaname = 'tenant'") == []
+        assert sql(admin, "SELECT tablename FROM pg_tables WHERE schemaname = 'tenant'") == []
         sql(admin, "SELECT citus_schema_undistribute('tenant')")
         schema.upgrade(url)
         with MeshStorage.open(url) as storage:
