@@ -16,6 +16,7 @@ from mesh_storage.aio.concurrency import run_to_end
 from mesh_storage.aio.direct.claim import release
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.types import LEASE, Delivery
+from mesh_storage.util import gc_pacing
 from mesh_storage.util.durations import Duration
 
 __all__ = ["end_polls_on_signal", "long_poll"]
@@ -126,10 +127,14 @@ def end_polls_on_signal(storage: AsyncMeshStorage) -> Generator[None]:
 
     Use it around the `yield` of your lifespan. Code after that `yield` would come too late, because a server first
     waits for its open requests. Outside the main thread, as under a test client, this function does nothing.
+
+    The signal also pauses the garbage collector for 10 s, because collections would delay the closing of thousands of
+    connections by several seconds.
     """
     loop = asyncio.get_running_loop()
 
     def handle(previous: Callable[[int, FrameType | None], object], number: int, frame: FrameType | None) -> None:
+        loop.call_soon_threadsafe(gc_pacing.pause_for_shutdown)
         loop.call_soon_threadsafe(storage.end_long_polls)
         previous(number, frame)
 

@@ -26,20 +26,24 @@ _ON_WORKERS = frozenset({"mesh_messages", "mesh_deliveries", "mesh_delivery_lane
 Commands = Sequence[bytes]
 
 
-def _build_assignments(values: dict[str, str]) -> bytes:
-    return ("SELECT " + ", ".join(f"set_config('{name}', {value}, true)" for name, value in values.items())).encode()
+def _build_assignments(values: dict[str, str], source: str = "") -> bytes:
+    assignments = ", ".join(f"set_config('{name}', {value}, true)" for name, value in values.items())
+    return f"SELECT {assignments}{source}".encode()
 
 
-def _choose_values(listed_tables: frozenset[str]) -> dict[str, str]:
-    """Return the SQL for the value of each setting."""
+def _choose_values(listed_tables: frozenset[str]) -> tuple[dict[str, str], str]:
+    """Return the SQL for the value of each setting, and the FROM clause that the values refer to."""
     values: dict[str, str] = dict.fromkeys(DISABLED, "'off'")
-    if may_sort := " OR ".join(_MAY_SORT.format(table) for table in sorted(listed_tables)):
-        values |= {name: f"CASE WHEN {may_sort} THEN current_setting('{name}') ELSE 'off' END" for name in _SORTS}
-        # A cached plan would serve all tenants, whatever their sizes are.
-        values["plan_cache_mode"] = (
-            f"CASE WHEN {may_sort} THEN 'force_custom_plan' ELSE current_setting('plan_cache_mode') END"
-        )
-    return values
+    if not listed_tables:
+        return values, ""
+    values |= {name: f"CASE WHEN may_sort THEN current_setting('{name}') ELSE 'off' END" for name in _SORTS}
+    # A cached plan would serve all tenants, whatever their sizes are.
+    values["plan_cache_mode"] = (
+        "CASE WHEN may_sort THEN 'force_custom_plan' ELSE current_setting('plan_cache_mode') END"
+    )
+    # Behind a pooler, this is planned for every call. OFFSET keeps the planner from copying it into each value.
+    may_sort = " OR ".join(_MAY_SORT.format(table) for table in sorted(listed_tables))
+    return values, f" FROM (SELECT {may_sort} OFFSET 0) AS listing (may_sort)"
 
 
 def _build_for_workers(value: str) -> Commands:
@@ -66,14 +70,14 @@ class Wrapping(NamedTuple):
 
 @cache
 def _build_wrapping(listed_tables: frozenset[str], *, on_workers: bool, is_temporary: bool) -> Wrapping:
-    values = _choose_values(listed_tables)
+    values, source = _choose_values(listed_tables)
     current = ", ".join(f"current_setting('{name}')" for name in values)
-    apply = _build_assignments({_SAVED: f"concat_ws(' ', {current})"} | values)
+    apply = _build_assignments({_SAVED: f"concat_ws(' ', {current})"} | values, source)
     restore = _build_assignments(
         {name: f"split_part(current_setting('{_SAVED}'), ' ', {n})" for n, name in enumerate(values, 1)}
     )
     if not on_workers:
-        unsaved = _build_assignments(values)  # The end of the transaction restores the settings.
+        unsaved = _build_assignments(values, source)  # The end of the transaction restores the settings.
         return Wrapping(((apply,), (restore,)), ((unsaved,), ()), (apply, restore, unsaved), is_temporary)
     disable = _build_for_workers("off")
     in_transaction = (apply, *disable), (*_build_for_workers("DEFAULT"), restore)

@@ -12,7 +12,9 @@ import gc
 import math
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from mesh_storage.util import clock
 from mesh_storage.util.fork_safety import renew_after_fork
@@ -48,10 +50,7 @@ class _Pacer:
     def note_shutdown(self, owner: object) -> None:
         """Forget an owner's calls a little later, because a full collection would delay its shutdown."""
         if owner in self._crowded:
-            timer = threading.Timer(_SHUTDOWN_S, self.note_waiting, (owner, 0))
-            timer.daemon = True
-            with suppress(RuntimeError):  # Python starts no thread while it exits.
-                timer.start()
+            _call_after_shutdown(partial(self.note_waiting, owner, 0))
 
     def note_waiting(self, owner: object, calls: int) -> None:
         """Record an owner's number of waiting calls. A threshold that the application has set is left alone."""
@@ -78,6 +77,20 @@ class _Pacer:
         elif now < self._deadline and sys.getallocatedblocks() > self._block_limit:
             self._deadline = now
         return now >= self._deadline
+
+
+def pause_for_shutdown() -> None:
+    """Stop all automatic collections for a while. Whatever they would free ends with the process anyway."""
+    if gc.isenabled():
+        gc.disable()
+        _call_after_shutdown(gc.enable)
+
+
+def _call_after_shutdown(function: Callable[[], None]) -> None:
+    timer = threading.Timer(_SHUTDOWN_S, function)
+    timer.daemon = True
+    with suppress(RuntimeError):  # Python starts no thread while it exits.
+        timer.start()
 
 
 _pacer = _Pacer()

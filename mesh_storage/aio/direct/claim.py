@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
+from contextlib import suppress
 from typing import Any
 
 from mesh_storage.aio.concurrency import start, wait_at_most
@@ -107,12 +109,26 @@ async def _release_after_batch(shared: AsyncSharedState, call: _ClaimCall) -> No
 
 async def release(shared: AsyncSharedState, deliveries: list[Delivery]) -> None:
     """Requeue deliveries that have not reached their receiver, and restore their attempt counts."""
+    # A shutdown cancels whole batches of claims. Under a listener, each caller may see different rows, and on Citus,
+    # one failed worker would undo the releases on the others.
+    may_share = shared.pool.listeners.allow_sharing() and not shared.pool.is_distributed
+    pending = shared.unreleased if may_share else deque[Delivery]()
+    pending.extend(deliveries)
     if deliveries and await shared.releases.acquire(_RELEASE_S):
         try:
-            async with await shared.pool.acquire(_RELEASE) as transaction:
-                await AsyncConsumerQueue(transaction).release_unstarted(deliveries)
-                await transaction.commit()
+            if taken := _take_all(pending):
+                async with await shared.pool.acquire(_RELEASE) as transaction:
+                    await AsyncConsumerQueue(transaction).release_unstarted(taken)
+                    await transaction.commit()
         except MeshStorageError as error:  # The leases expire in the normal way.
             logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
         finally:
             shared.releases.release()
+
+
+def _take_all(pending: deque[Delivery]) -> list[Delivery]:
+    taken: list[Delivery] = []
+    with suppress(IndexError):  # Another thread may be taking them too.
+        while True:
+            taken.append(pending.popleft())
+    return taken

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from mesh_storage.aio.direct.batcher import AsyncBatcher
 from mesh_storage.aio.direct.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.aio.direct.in_flight import AsyncInFlight
@@ -10,6 +12,7 @@ from mesh_storage.aio.direct.worker_slots import AsyncWorkerSlots, count_slots
 from mesh_storage.aio.postgres.pool import AsyncPool
 from mesh_storage.aio.postgres.replicas import AsyncReplicas
 from mesh_storage.aio.postgres.semaphore import AsyncFairSemaphore
+from mesh_storage.messaging.types import Delivery
 from mesh_storage.settings import Settings
 
 
@@ -26,5 +29,7 @@ class AsyncSharedState:
         self.poller = AsyncDeliveryPoller(pool, self.in_flight, self.workers)
         self.releases = AsyncFairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
+        self.unreleased = deque[Delivery]()
+        """The deliveries of those claims that are waiting for such a connection, and will share one statement."""
         self.worker_slots = AsyncWorkerSlots(pool)
         """The slots of unbatched calls. Batches have their own, because these calls may wait for row locks."""
