@@ -10,7 +10,7 @@ import random
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from time import monotonic
 from typing import Any
@@ -304,6 +304,7 @@ def _choose_service(plan: Plan) -> type[LibraryService | BaselineService]:
 
 def serve(pipe: Connection, url: str, ports: Sequence[int], plan: Plan, index: int) -> None:
     """Run the `Client` methods that arrive on the pipe, until the coordinator retires or ends the process."""
+    plan = replace(plan, statistics=not (plan.workers and index))
 
     async def answer(service: LibraryService | BaselineService | HttpService) -> None:
         client = Client(service, plan, index)

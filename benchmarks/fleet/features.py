@@ -69,7 +69,7 @@ def enable_features(plan: Plan) -> Telemetry | None:
         event.listen(Engine, "after_cursor_execute", _stop_timer)
     if "sentry" in plan.features:
         _start_sentry()
-    return _start_metrics() if "metrics" in plan.features else None
+    return _start_metrics(statistics=plan.statistics) if "metrics" in plan.features else None
 
 
 def _select_tenant(connection: Connection) -> None:
@@ -101,7 +101,7 @@ def _start_sentry() -> None:
     sentry_sdk.init("http://key@127.0.0.1/1", transport=DiscardingTransport())
 
 
-def _start_metrics() -> Telemetry:
+def _start_metrics(*, statistics: bool) -> Telemetry:
     from opentelemetry.exporter.prometheus import PrometheusMetricReader
     from opentelemetry.sdk.metrics import MeterProvider
     from prometheus_client import generate_latest
@@ -112,7 +112,7 @@ def _start_metrics() -> Telemetry:
             generate_latest()
 
     threading.Thread(target=scrape, daemon=True).start()
-    return Telemetry(MeterProvider([PrometheusMetricReader()]))
+    return Telemetry(MeterProvider([PrometheusMetricReader()]), statistics=statistics)
 
 
 class FeatureService(LibraryService):

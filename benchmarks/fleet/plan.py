@@ -83,6 +83,8 @@ class Plan:
     """Whether each process serves, and sends commands to, only the nodes of its partition."""
     cache_tokens: bool = False
     """Whether tokens are cached, as in docs/scale-out.md."""
+    statistics: bool = True
+    """Whether the metrics include the server's statistics, which only the first process of a cluster collects."""
     tick: float = 0
     """The seconds between bursts of events, which give a small fleet the batches of a busy one, or 0 for none."""
 

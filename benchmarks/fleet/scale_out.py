@@ -27,7 +27,8 @@ DESIGNS = {
     "mixed": "All shards in each process, `citus_direct`",
     "coordinator": "One shard for each process, through the coordinator",
 }
-_WARM_UP_S = 5
+_WARM_UP_S = 20
+"""The first maintenance has run by then, and opened the coordinator's connections to the workers."""
 
 
 @dataclass(frozen=True)
@@ -132,9 +133,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     add = parser.add_argument
     add("--design", choices=DESIGNS, default="partitioned", help="how the processes use the shards (%(default)s)")
     add("--workers", type=int, default=4, help="the number of workers, shards and processes (%(default)s)")
-    add("--nodes", type=int, default=2500, help="the nodes for each worker, and for the control (%(default)s)")
+    add("--nodes", type=int, default=5000, help="the nodes for each worker, and for the control (%(default)s)")
     add("--seconds", type=int, default=30, help="the duration of a measurement (%(default)s)")
-    add("--tick", type=float, default=0.4, help="the seconds between bursts of events, or 0 for none (%(default)s)")
+    add("--tick", type=float, default=0.2, help="the seconds between bursts of events, or 0 for none (%(default)s)")
     add("--repeat", type=int, default=1, help="the number of runs (%(default)s)")
     add("--json", type=Path, metavar="FILE", help="add the runs to FILE")
     add("--page", type=Path, metavar="FILE", help="only update the table in FILE from --json")
