@@ -131,7 +131,7 @@ def check_before_upgrade(connection: sqlalchemy.Connection) -> None:
         return
     location = table_lookup.locate(connection)
     if table_lookup.is_schema_distributed(connection, location.namespace):
-        raise ConfigurationError(table_lookup.DISTRIBUTED_SCHEMA.format(location.namespace))
+        raise ConfigurationError(table_lookup.describe_distributed_schema(location.namespace))
     current = location.revision or ""
     new_tables = ["mesh_consensus_log_stale"] if current < STALE else []  # The preflight check reports these.
     if collisions := table_lookup.describe_collisions(connection, location, ignored=new_tables):

@@ -224,7 +224,7 @@ class Health:
                 f"Citus workers are not responding: {', '.join(self.silent_workers)}; restart or replace them"
             )
         if self.distributed_schema:
-            advice.append(table_lookup.DISTRIBUTED_SCHEMA.format(self.distributed_schema))
+            advice.append(table_lookup.describe_distributed_schema(self.distributed_schema))
         if self.changed_collations:
             refresh = (f"ALTER {collation} REFRESH" for collation in self.changed_collations)
             statements = (

@@ -305,6 +305,7 @@ def pages() -> dict[str, str]:
         "methods."
     )
     return {
-        f"{title}.md": "\n\n".join(filter(None, [f"# Reference: {title}", MARK, about, *body])) + "\n"
+        f"{title}.md": "\n\n".join(filter(None, [f"# Reference: {title}", MARK, about * (title != "partition"), *body]))
+        + "\n"
         for title, body in parts.items()
     }

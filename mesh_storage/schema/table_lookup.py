@@ -38,10 +38,6 @@ COLLISION_HINT = (
     "If a listed table belongs to your application, this is a name collision: move that table to a separate schema "
     "that is not on the search_path (see docs/schema.md#table-name-collisions)"
 )
-DISTRIBUTED_SCHEMA = (
-    "Citus distributes the schema {0}, which mesh_storage does not support, because the workers lack its sequences. "
-    "Run SELECT citus_schema_undistribute({0!r}), and use mesh-storage distribute instead (see docs/scale-out.md)"
-)
 FOREIGN_REVISION = (
     "the database records {} as its mesh_storage revision, but that is a revision of your application, so the schema "
     "cannot be checked or upgraded. To correct the record and upgrade, keeping all tables and rows, run as their "
@@ -185,6 +181,15 @@ def include_object(item: Any, name: str | None, kind: str, reflected: bool, comp
     if reflected:
         return name not in TABLES and not (name or "").startswith(PREFIX)
     return name not in TABLES or item.schema is not None
+
+
+def describe_distributed_schema(namespace: str) -> str:
+    """Return the problem and the remedy for a schema that `is_schema_distributed` has found."""
+    return (
+        f"Citus distributes the schema {namespace}, which mesh_storage does not support, because the workers lack its "
+        f"sequences. Run SELECT citus_schema_undistribute({literals(quoted(namespace))}), and use mesh-storage "
+        "distribute instead (see docs/scale-out.md)"
+    )
 
 
 def is_schema_distributed(connection: Connection, namespace: str) -> bool:

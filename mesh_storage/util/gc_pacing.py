@@ -40,12 +40,26 @@ class _Pacer:
         self._collections = -1
         self._block_limit = 0
         self._deadline = -math.inf
+        self._is_paused = False
         renew_after_fork(self)
 
     def after_fork(self) -> None:
-        """Forget the calls of the parent process."""
+        """Forget the calls of the parent process, and its pause, whose timer does not run in the child."""
+        self._resume()
         for owner in [*self._crowded]:
             self.note_waiting(owner, 0)
+
+    def pause_for_shutdown(self) -> None:
+        """Stop all automatic collections for a while. Whatever they would free ends with the process anyway."""
+        if gc.isenabled():
+            self._is_paused = True
+            gc.disable()
+            _call_after_shutdown(self._resume)
+
+    def _resume(self) -> None:
+        if self._is_paused:
+            self._is_paused = False
+            gc.enable()
 
     def note_shutdown(self, owner: object) -> None:
         """Forget an owner's calls a little later, because a full collection would delay its shutdown."""
@@ -79,13 +93,6 @@ class _Pacer:
         return now >= self._deadline
 
 
-def pause_for_shutdown() -> None:
-    """Stop all automatic collections for a while. Whatever they would free ends with the process anyway."""
-    if gc.isenabled():
-        gc.disable()
-        _call_after_shutdown(gc.enable)
-
-
 def _call_after_shutdown(function: Callable[[], None]) -> None:
     timer = threading.Timer(_SHUTDOWN_S, function)
     timer.daemon = True
@@ -96,3 +103,4 @@ def _call_after_shutdown(function: Callable[[], None]) -> None:
 _pacer = _Pacer()
 note_waiting = _pacer.note_waiting
 note_shutdown = _pacer.note_shutdown
+pause_for_shutdown = _pacer.pause_for_shutdown

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import threading
 from contextvars import ContextVar
@@ -12,11 +13,12 @@ import psycopg
 import pytest
 import sqlalchemy
 
-from mesh_storage import MeshStorage, MeshStorageError
+from mesh_storage import MeshStorage, MeshStorageError, asgi
 from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.aio.direct.claim import release
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, started
-from tests.support.helpers import at_once, message, occupied, opened, trigger
+from tests.support.helpers import at_once, executed, message, occupied, opened, trigger
 from tests.support.processes import eventually, holds_in_a_child
 
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -217,3 +219,49 @@ def test_long_poll_releases_its_claim_if_an_error_interrupts_the_start_of_the_th
         mesh_storage.messages.claim("b", wait=600)
     mesh_storage.close()
     assert raw.execute("SELECT state, attempts FROM mesh_deliveries").fetchall() == [("queued", 0)]
+
+
+@pytest.mark.one_server
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_cancelled_claims_share_their_release_unless_a_row_is_locked(mesh_storage_url, raw, is_locked):
+    def list_leased():
+        return [name for (name,) in raw.execute("SELECT receiver FROM mesh_deliveries WHERE state = 'leased'")]
+
+    async def main():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            names = [f"r{number}" for number in range(12)]
+            await storage.messages.send(message(1), receivers=names)
+            claimed = await storage.messages.claim(names, limit=12)
+            with raw.transaction(), executed() as statements:
+                if is_locked:
+                    raw.execute("SELECT FROM mesh_deliveries WHERE receiver = %s FOR UPDATE", [claimed[5].receiver])
+                tasks = [asyncio.create_task(release(storage._executor.shared, [delivery])) for delivery in claimed]
+                await asyncio.gather(*tasks[:5], *tasks[5 + is_locked :])
+                assert list_leased() == [claimed[5].receiver] * is_locked
+                assert is_locked or sum("UPDATE mesh_deliveries" in sql for sql in statements) < len(names)
+            await tasks[5]
+            assert list_leased() == []
+
+    asyncio.run(main())
+
+
+def test_shutdown_signal_pauses_the_garbage_collector_but_not_in_a_child(mesh_storage_url, monkeypatch):
+    resumptions = []
+    monkeypatch.setattr("mesh_storage.util.gc_pacing._call_after_shutdown", resumptions.append)
+
+    async def main():
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            with asgi.end_polls_on_signal(storage):
+                signal.raise_signal(signal.SIGTERM)
+                assert await storage.messages.claim("b", wait=60) == []
+
+    previous = signal.signal(signal.SIGTERM, lambda *_: None)
+    try:
+        asyncio.run(main())
+        assert not gc.isenabled()
+        assert holds_in_a_child(gc.isenabled)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+        for resume in resumptions:
+            resume()
+    assert gc.isenabled()

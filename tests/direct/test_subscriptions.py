@@ -105,7 +105,7 @@ def test_subscriptions_log_an_outage_once(open_storage, mesh_storage_url, tmp_pa
     with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
         with started(storage, [partial(next, storage.messages.subscribe(name), None) for name in "abc"]):
             relay.stop()
-            eventually(list_levels)
+            eventually(list_levels)  # A failed assertion here would leave the subscriptions waiting.
             relay.start()
             eventually(lambda: "INFO" in list_levels())
             storage.end_long_polls()

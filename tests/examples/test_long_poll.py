@@ -49,7 +49,7 @@ def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
 
 
 def test_unconfirmed_command_returns_soon_until_its_third_attempt(tmp_path, mesh_storage_url, raw):
-    save_programs(tmp_path)
+    save_programs(tmp_path, {"min(60, 3 * 2": "min(60, 30 * 2"})
     with serving("uvicorn service:app", tmp_path, mesh_storage_url) as (_, client):
         command_id = client.post("/devices/gw-1/commands", content="reboot").text
         replies = [client.post("/devices/gw-1/commands/claim").json() for _ in range(3)]

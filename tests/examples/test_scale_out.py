@@ -34,8 +34,12 @@ def test_enrollment_names_the_partition_and_the_token_is_then_cached(tmp_path, m
 
 @pytest.mark.parametrize(
     ("revocation", "status"),
-    [("DELETE FROM node_tokens", 401), ("ALTER TABLE node_tokens RENAME TO unreachable", 503)],
-    ids=["deleted", "refresh fails"],
+    [
+        ("DELETE FROM node_tokens", 401),
+        ("UPDATE node_tokens SET digest = 'other'", 401),
+        ("ALTER TABLE node_tokens RENAME TO unreachable", 503),
+    ],
+    ids=["deleted", "replaced", "refresh fails"],
 )
 def test_cached_token_stops_working(tmp_path, mesh_storage_url, raw, revocation, status):
     save_programs(tmp_path, {"CACHE_S = 60": "CACHE_S = 1"})

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from mesh_storage.aio.concurrency import start, wait_at_most
@@ -29,6 +29,7 @@ logger = logging.getLogger("mesh_storage")
 
 _RELEASE_S = 10.0
 _RELEASE = TransactionOptions(overflow=True, timeout=_RELEASE_S)
+_SHARED_LOCK_TIMEOUT_MS = 100
 _CHECK_INTERVAL_S = 0.02
 
 
@@ -109,26 +110,41 @@ async def _release_after_batch(shared: AsyncSharedState, call: _ClaimCall) -> No
 
 async def release(shared: AsyncSharedState, deliveries: list[Delivery]) -> None:
     """Requeue deliveries that have not reached their receiver, and restore their attempt counts."""
-    # A shutdown cancels whole batches of claims. Under a listener, each caller may see different rows, and on Citus,
-    # one failed worker would undo the releases on the others.
-    may_share = shared.pool.listeners.allow_sharing() and not shared.pool.is_distributed
-    pending = shared.unreleased if may_share else deque[Delivery]()
-    pending.extend(deliveries)
-    if deliveries and await shared.releases.acquire(_RELEASE_S):
+    if not deliveries:
+        return
+    own = [*deliveries]
+    # A shutdown cancels whole batches of claims. Under a listener, however, each caller may see different rows.
+    if may_share := shared.pool.listeners.allow_sharing() and not shared.pool.is_distributed:
+        shared.unreleased.append(own)
+    if await shared.releases.acquire(_RELEASE_S):
         try:
-            if taken := _take_all(pending):
-                async with await shared.pool.acquire(_RELEASE) as transaction:
-                    await AsyncConsumerQueue(transaction).release_unstarted(taken)
-                    await transaction.commit()
-        except MeshStorageError as error:  # The leases expire in the normal way.
-            logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
+            if own and may_share:
+                await _release_together(shared)
+            if own:
+                await _put_back(shared, [*own])
         finally:
             shared.releases.release()
 
 
-def _take_all(pending: deque[Delivery]) -> list[Delivery]:
-    taken: list[Delivery] = []
+async def _release_together(shared: AsyncSharedState) -> None:
+    """Release the deliveries of all waiting callers. After a failure, each caller releases its own."""
+    groups: list[list[Delivery]] = []
     with suppress(IndexError):  # Another thread may be taking them too.
         while True:
-            taken.append(pending.popleft())
-    return taken
+            groups.append(shared.unreleased.popleft())
+    if len(groups) > 1 and await _put_back(shared, [*chain(*groups)], lock_timeout_ms=_SHARED_LOCK_TIMEOUT_MS):
+        for group in groups:
+            group.clear()
+
+
+async def _put_back(shared: AsyncSharedState, deliveries: list[Delivery], *, lock_timeout_ms: int = 0) -> bool:
+    try:
+        async with await shared.pool.acquire(_RELEASE) as transaction:
+            if lock_timeout_ms:
+                transaction.limit_lock_waits(lock_timeout_ms)
+            await AsyncConsumerQueue(transaction).release_unstarted(deliveries)
+            await transaction.commit()
+    except MeshStorageError as error:  # The leases expire in the normal way.
+        logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
+        return False
+    return True

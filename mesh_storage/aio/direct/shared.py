@@ -29,7 +29,7 @@ class AsyncSharedState:
         self.poller = AsyncDeliveryPoller(pool, self.in_flight, self.workers)
         self.releases = AsyncFairSemaphore(2)
         """Limits the connections that release the leases of cancelled claims."""
-        self.unreleased = deque[Delivery]()
-        """The deliveries of those claims that are waiting for such a connection, and will share one statement."""
+        self.unreleased = deque[list[Delivery]]()
+        """The deliveries of those claims that are waiting for such a connection. A shared release empties the lists."""
         self.worker_slots = AsyncWorkerSlots(pool)
         """The slots of unbatched calls. Batches have their own, because these calls may wait for row locks."""
