@@ -17,7 +17,7 @@ from benchmarks.fleet.client import Client
 from benchmarks.fleet.plan import Plan
 from benchmarks.fleet.report import EventCpu
 from benchmarks.fleet.run import ClientGroup, divide_cpu, set_up_database
-from benchmarks.fleet.server import create_database, start_citus
+from benchmarks.fleet.server import start_citus
 from benchmarks.harness import markdown, processes
 from tools.archives import ROOT
 from tools.citus_cluster import ClusterError
@@ -61,8 +61,7 @@ class _Side:
 
     def __init__(self, stack: ExitStack, plan: Plan) -> None:
         self._servers = stack.enter_context(start_citus(plan.workers or 0, shards=plan.processes))
-        url = stack.enter_context(create_database(self._servers.url, distributed=bool(plan.workers)))
-        service_url, _ = set_up_database(url, plan, ROOT, is_local=True)
+        service_url, _ = set_up_database(self._servers.url, plan, ROOT, is_local=True)
         self.clients = ClientGroup(stack, service_url, plan, ROOT)
         self.clients.call(Client.warm_up)
         self.clients.call(Client.connect)
