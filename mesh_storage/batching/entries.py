@@ -33,11 +33,13 @@ class _Upsert(Operation):
     """An upsert of many entries, whose statement returns the key followed by the database-generated columns."""
 
     writes = True
+    # A late heartbeat would make its node look lost. With batches of 128, the entries that 12,000 reconnecting devices
+    # put into `state` were rejected as an overload.
+    weight = 16
 
     def __init__(self, name: str, entries: KeyValueStatements[Any], statement: Statement) -> None:
         self.name = name
         self.is_sharded = entries is NODE_STATES
-        self.weight = 16 if entries is NODE_STATES else 1  # A late heartbeat would make its node look lost.
         self._entries = entries
         self._statement = statement
 

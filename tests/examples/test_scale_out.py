@@ -55,3 +55,7 @@ def test_loops_cover_every_database_and_continue_after_a_failure(tmp_path):
     assert status == 0, said
     assert sorted(path.name.split("-")[1] for path in tmp_path.glob("backup-*")) == ["eu", "us"]
     assert run("sh", "each.sh", 'echo "$NAME"; [ "$NAME" = us ]', cwd=tmp_path) == (1, "eu\nfailed for eu\nus\n")
+    (tmp_path / "databases.txt").write_text("# A comment\n\nembedded:eu\n")
+    assert run("sh", "each.sh", "true", cwd=tmp_path) == (1, "failed for embedded:eu\n")
+    (tmp_path / "databases.txt").unlink()
+    assert run("sh", "each.sh", "true", cwd=tmp_path)[0] == 1
