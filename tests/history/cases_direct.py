@@ -95,7 +95,7 @@ CASES = [
         "messages.ack of one receiver",
         lambda uow, rows: [[held] for held in uow.messages.claim("busy", limit=rows.count)],
     ),
-    batch("messages.nack", claim_for_new_fleet, delay=0),
+    batch("messages.nack", lambda uow, rows: uow.messages.claim(send_to_new_fleet(uow, rows), limit=ITEMS), delay=0),
     batch("messages.ack with results", claim_for_new_fleet, result=b""),
     batch("messages.ack with keys", partial(claim_for_new_fleet, key="key"), work=3 * ITEMS),
     Case(
