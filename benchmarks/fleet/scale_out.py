@@ -1,4 +1,4 @@
-"""Project a Citus cluster's capacity from a run at equal load per server, beside a single server as the control."""
+"""Project a Citus cluster's capacity from a run at equal load per server, with a single server as the control."""
 
 from __future__ import annotations
 
