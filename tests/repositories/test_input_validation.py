@@ -150,13 +150,10 @@ def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
 
 @pytest.mark.extended
 def test_oversized_json_is_rejected_before_encoding(shared: MeshStorage) -> None:
-    value = {"text": "x" * 2**28}
-    with shared.unit_of_work() as uow:
-        began = time.process_time()
-        with pytest.raises(InvalidInputError, match="bytes of text") as error:
-            uow.runtime_config.put("k", value)
-        assert (error.value.field, error.value.sqlstate) == ("ConfigEntry.value", None)
-        assert time.process_time() - began < 1
+    value = {"text": "x" * 2**28, "unencodable": object()}  # The encoder would raise a different error.
+    with shared.unit_of_work() as uow, pytest.raises(InvalidInputError, match="bytes of text") as error:
+        uow.runtime_config.put("k", value)
+    assert (error.value.field, error.value.sqlstate) == ("ConfigEntry.value", None)
 
 
 @pytest.mark.parametrize("count", [1, 200])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-import time
+import tracemalloc
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -97,11 +97,15 @@ def test_tampered_replica_position_raises_only_expected_errors(shared: MeshStora
         pass  # The edited position is in the future or on another timeline.
 
 
-def test_oversized_cursor_is_rejected_quickly(shared: MeshStorage) -> None:
+def test_oversized_cursor_is_rejected_without_parsing(shared: MeshStorage) -> None:
     with shared.begin(read_only=True) as uow:
         long = f"{uow.changes.cursor()}{','.join(map(str, range(10**6)))}"
         for read in (lambda: uow.changes.since(long, ["state"]), lambda: uow.nodes.page(after=long)):
-            began = time.process_time()
-            with pytest.raises(InvalidInputError):
-                read()
-            assert time.process_time() - began < 0.1
+            tracemalloc.start()
+            try:
+                with pytest.raises(InvalidInputError):
+                    read()
+                _, peak_bytes = tracemalloc.get_traced_memory()
+            finally:
+                tracemalloc.stop()
+            assert peak_bytes < len(long) / 2
