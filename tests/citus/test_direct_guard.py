@@ -77,12 +77,22 @@ def drain(cluster, name, table="mesh_deliveries", mode="block_writes"):
 
 @contextmanager
 def keeping_old_shard(cluster, name, table):
-    """Keep Citus from dropping a shard's old table, which it would do at an unpredictable time."""
-    sql(cluster.url(), "CALL citus_cleanup_orphaned_resources()")
-    shard, worker, _ = locate(cluster, name, table)
-    with psycopg.connect(cluster.url(worker)) as reader:
-        reader.execute(f"SELECT FROM {table}_{shard}")
-        yield worker
+    """Keep Citus from dropping a shard's old table, which it would do at an unpredictable time.
+
+    The lock stops the cleanup that a move runs itself. The periodic cleanup must not even try, because a direct call
+    that waits behind its DROP TABLE falls back to the coordinator.
+    """
+    sql(cluster.url(), "ALTER SYSTEM SET citus.defer_shard_delete_interval = -1")
+    sql(cluster.url(), "SELECT pg_reload_conf()")
+    try:
+        sql(cluster.url(), "CALL citus_cleanup_orphaned_resources()")
+        shard, worker, _ = locate(cluster, name, table)
+        with psycopg.connect(cluster.url(worker)) as reader:
+            reader.execute(f"SELECT FROM {table}_{shard}")
+            yield worker
+    finally:
+        sql(cluster.url(), "ALTER SYSTEM RESET citus.defer_shard_delete_interval")
+        sql(cluster.url(), "SELECT pg_reload_conf()")
 
 
 @pytest.mark.parametrize("removed", ["nothing", "guard"])
