@@ -100,6 +100,7 @@ lint: install ## Check formatting and lint rules, and check that generated files
 	$(BIN)/python tools/exports.py --check
 	$(BIN)/python tools/derive.py --check
 	$(BIN)/python tools/reference.py --check
+	$(BIN)/python -m tools.queue_sql --check
 	$(BIN)/python -m tools.private_apis
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
@@ -131,6 +132,7 @@ generate: install ## Regenerate the exports, mesh_storage/sync, the triggers of 
 	$(BIN)/python tools/derive.py
 	$(BIN)/python -m tools.freeze_triggers
 	$(BIN)/python tools/reference.py
+	$(BIN)/python -m tools.queue_sql
 
 sync: generate ## Alias for generate
 
