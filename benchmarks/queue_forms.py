@@ -34,7 +34,7 @@ def _compare_sends() -> Comparisons:
     many = _as_arrays(one, 1000) | {"id": [f"new-{number}" for number in range(1000)], "position": [*range(1000)]}
     options = {"delay": timedelta(0), "expires": None, "receivers": ["node"]}
     return {
-        "SEND": ([(enqueue.SEND[False, False], one | options)], [(general, _as_arrays(one))]),
+        "send": ([(enqueue.send(keyed=False, to_others=False), one | options)], [(general, _as_arrays(one))]),
         "SEND_MANY": ([(enqueue.SEND_MANY, many | options)], [(general, many)]),
     }
 
@@ -58,12 +58,13 @@ def _compare_acks(leased: list[Delivery]) -> Comparisons:
     following = settle.lease(leased[1])
     both = one | {f"next_{name}": value for name, value in following.items()}
     many = settle.leases(leased)
+    unkeyed = ack.ack_unkeyed(many_receivers=False)
     return {
-        "ACK_UNKEYED": ([(ack.ACK_UNKEYED[False], many)], [(ack.ACK[False], many)]),
-        "ACK_ONE": ([(ack.ACK_ONE, one)], [(ack.ACK_UNKEYED[False], settle.leases(leased[:1]))]),
+        "ack_unkeyed": ([(unkeyed, many)], [(ack.ack(many_receivers=False), many)]),
+        "ACK_ONE": ([(ack.ACK_ONE, one)], [(unkeyed, settle.leases(leased[:1]))]),
         "ACK_ONE_WITH_RESULT": ([(ack.ACK_ONE_WITH_RESULT, one)], [(ack.ACK_WITH_RESULTS, _as_arrays(one))]),
-        "ACK_AND_ATTEMPT": (
-            [(ack.ACK_AND_ATTEMPT[False, False], both)],
+        "ack_and_attempt": (
+            [(ack.ack_and_attempt(many_receivers=False, next_first=False), both)],
             [(ack.ACK_ONE, one), (settle.ATTEMPT, one | following)],
         ),
     }

@@ -9,6 +9,7 @@
 
 -- name: CLAIM
 -- plan: FORCED
+-- Leases the deliveries of one receiver that have been due the longest, and selects them with their messages.
 WITH due AS MATERIALIZED (
     SELECT *, (SELECT clock_timestamp()) AS moment, (SELECT clock_timestamp()) + :lease AS leased_until,
         (extract(epoch FROM (SELECT clock_timestamp())) * 1000000)::bigint AS number
@@ -156,9 +157,9 @@ LEFT JOIN LATERAL (
 ) AS m ON true
 ORDER BY d.due_at, d.seq;
 
--- name: claim_deliverable(several=False, is_single_server=False)
+-- name: claim_deliverable(many_receivers=False, is_single_server=False)
 -- plan: FORCED
--- Return the claim for one or `several` receivers that skips expired and orphaned deliveries.
+-- Return the claim for one receiver or many that skips expired and orphaned deliveries.
 WITH due AS MATERIALIZED (
     SELECT *, (SELECT clock_timestamp()) AS moment, (SELECT clock_timestamp()) + :lease AS leased_until,
         (extract(epoch FROM (SELECT clock_timestamp())) * 1000000)::bigint AS number
@@ -214,7 +215,7 @@ LEFT JOIN LATERAL (
 ) AS m ON true
 ORDER BY d.due_at, d.seq;
 
--- name: claim_deliverable(several=False, is_single_server=True)
+-- name: claim_deliverable(many_receivers=False, is_single_server=True)
 -- plan: FORCED
 WITH due AS MATERIALIZED (
     SELECT *, (SELECT clock_timestamp()) AS moment, (SELECT clock_timestamp()) + :lease AS leased_until,
@@ -270,7 +271,7 @@ LEFT JOIN LATERAL (
 ) AS m ON true
 ORDER BY d.due_at, d.seq;
 
--- name: claim_deliverable(several=True, is_single_server=False)
+-- name: claim_deliverable(many_receivers=True, is_single_server=False)
 -- plan: FORCED
 WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
 ahead AS MATERIALIZED (
@@ -403,7 +404,7 @@ LEFT JOIN LATERAL (
 ) AS m ON true
 ORDER BY d.due_at, d.seq;
 
--- name: claim_deliverable(several=True, is_single_server=True)
+-- name: claim_deliverable(many_receivers=True, is_single_server=True)
 -- plan: FORCED
 WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
 ahead AS MATERIALIZED (
@@ -642,10 +643,9 @@ FROM due
 WHERE NOT is_plain
 ORDER BY due_at, seq;
 
--- name: BURY_EXHAUSTED[False]
+-- name: bury_exhausted(many_receivers=False)
 -- plan: FORCED
--- Dead-letters due deliveries that have no attempts left, in one statement. A delivery is affected only if fewer than
--- `wanted` claimable deliveries are queued ahead of it.
+-- Return the statement that dead-letters the due deliveries that have no attempts left.
 WITH ranked AS MATERIALIZED (
     SELECT receiver, message_id, attempts,
         count(*) FILTER (WHERE attempts < :max_attempts) OVER (ORDER BY available_at, seq) AS claimable_before
@@ -691,7 +691,7 @@ WHERE d.message_id = ANY(ARRAY[spent.message_id])
     AND d.receiver = CASE WHEN spent.message_id IS NOT NULL THEN CAST(:receiver AS text) END AND (true) IS TRUE
     AND d.receiver = CAST(:receiver AS text) COLLATE "POSIX";
 
--- name: BURY_EXHAUSTED[True]
+-- name: bury_exhausted(many_receivers=True)
 -- plan: FORCED
 WITH ranked AS MATERIALIZED (
     SELECT receiver, message_id, attempts,
@@ -806,9 +806,9 @@ CROSS JOIN key;
 
 -- mesh_storage/messaging/sql/ack.py
 
--- name: ACK[False]
+-- name: ack(many_receivers=False)
 -- plan: FORCED
--- Deletes leased deliveries, with or without an ordering key.
+-- Return the statement that deletes leased deliveries, with or without an ordering key.
 WITH lanes AS MATERIALIZED (
     SELECT locked.key
     FROM (
@@ -842,7 +842,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (SELECT count(*) FROM lanes) >= 0
 RETURNING CAST(d.receiver AS text), d.message_id, d.key, d.seq;
 
--- name: ACK[True]
+-- name: ack(many_receivers=True)
 -- plan: FORCED
 WITH lanes AS MATERIALIZED (
     SELECT locked.key
@@ -878,7 +878,7 @@ RETURNING CAST(d.receiver AS text), d.message_id, d.key, d.seq;
 
 -- name: ACK_WITH_RESULTS
 -- plan: FORCED
--- Like `ACK`, and records each `content` that is not NULL as its delivery's result.
+-- Like `ack`, and records each `content` that is not NULL as its delivery's result.
 WITH lanes AS MATERIALIZED (
     SELECT locked.key
     FROM (
@@ -926,7 +926,7 @@ recorded AS (
 SELECT CAST(d.receiver AS text), d.message_id, d.key, d.seq
 FROM removed AS d;
 
--- name: ACK_UNKEYED[False]
+-- name: ack_unkeyed(many_receivers=False)
 -- plan: FORCED
 DELETE FROM mesh_deliveries AS d
 USING unnest((SELECT :message_id::text[])::text[], (SELECT :token::bigint[])::bigint[]) AS lease (message_id, token)
@@ -936,7 +936,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE AND d.key IS NULL
 RETURNING CAST(d.receiver AS text), d.message_id;
 
--- name: ACK_UNKEYED[True]
+-- name: ack_unkeyed(many_receivers=True)
 -- plan: FORCED
 DELETE FROM mesh_deliveries AS d
 USING unnest(
@@ -972,9 +972,9 @@ recorded AS (
 SELECT CAST(d.receiver AS text), d.message_id
 FROM removed AS d;
 
--- name: ACK_AND_ATTEMPT[(False, False)]
+-- name: ack_and_attempt(many_receivers=False, next_first=False)
 -- plan: FORCED
--- Acknowledges one delivery and increments the attempt count of the next delivery.
+-- Return the statement that acknowledges one delivery and increments the attempt count of the next one.
 WITH next AS (
     UPDATE mesh_deliveries AS d
     SET attempts = :attempts
@@ -990,7 +990,7 @@ acknowledged AS (
 )
 SELECT (SELECT count(*) FROM acknowledged), (SELECT count(*) FROM next);
 
--- name: ACK_AND_ATTEMPT[(False, True)]
+-- name: ack_and_attempt(many_receivers=False, next_first=True)
 -- plan: FORCED
 WITH next AS (
     UPDATE mesh_deliveries AS d
@@ -1007,7 +1007,7 @@ acknowledged AS (
 )
 SELECT (SELECT count(*) FROM next), (SELECT count(*) FROM acknowledged);
 
--- name: ACK_AND_ATTEMPT[(True, False)]
+-- name: ack_and_attempt(many_receivers=True, next_first=False)
 -- plan: FORCED
 WITH next AS (
     UPDATE mesh_deliveries AS d
@@ -1024,7 +1024,7 @@ acknowledged AS (
 )
 SELECT (SELECT count(*) FROM acknowledged), (SELECT count(*) FROM next);
 
--- name: ACK_AND_ATTEMPT[(True, True)]
+-- name: ack_and_attempt(many_receivers=True, next_first=True)
 -- plan: FORCED
 WITH next AS (
     UPDATE mesh_deliveries AS d
@@ -1052,9 +1052,9 @@ ON CONFLICT (receiver, key) DO UPDATE
 SET key = excluded.key
 RETURNING receiver, key, xmax = 0 AS is_new;
 
--- name: SEND[(False, False)]
+-- name: send(keyed=False, to_others=False)
 -- plan: FREE
--- Stores and queues a message, and returns no row if the id already exists.
+-- Return the statement that stores and queues a message. It returns no row if the id already exists.
 WITH stored AS (
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
     VALUES (
@@ -1078,7 +1078,7 @@ queued AS (
 SELECT timestamp, created_at
 FROM stored;
 
--- name: SEND[(False, True)]
+-- name: send(keyed=False, to_others=True)
 -- plan: FREE
 WITH stored AS (
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
@@ -1103,7 +1103,7 @@ queued AS (
 SELECT timestamp, created_at
 FROM stored;
 
--- name: SEND[(True, False)]
+-- name: send(keyed=True, to_others=False)
 -- plan: FREE
 WITH stored AS (
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
@@ -1139,7 +1139,7 @@ queued AS (
 SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM CAST(:key AS text)) FROM queued)
 FROM stored;
 
--- name: SEND[(True, True)]
+-- name: send(keyed=True, to_others=True)
 -- plan: FREE
 WITH stored AS (
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp, queued)
@@ -1175,9 +1175,9 @@ queued AS (
 SELECT timestamp, created_at, (SELECT bool_or(key IS DISTINCT FROM CAST(:key AS text)) FROM queued)
 FROM stored;
 
--- name: QUEUE[False]
+-- name: send_stored(keyed=False)
 -- plan: FORCED
--- Queues a message that is already stored. Returns no row if the message has been queued before.
+-- Return the statement that queues a stored message. It returns no row if the message has been queued before.
 WITH stored AS (
     UPDATE mesh_messages
     SET queued = true
@@ -1205,7 +1205,7 @@ queued AS (
 SELECT timestamp, created_at
 FROM stored;
 
--- name: QUEUE[True]
+-- name: send_stored(keyed=True)
 -- plan: FORCED
 WITH stored AS (
     UPDATE mesh_messages
@@ -1635,7 +1635,7 @@ LIMIT 1;
 
 -- mesh_storage/messaging/sql/settle.py
 
--- name: NACK[False]
+-- name: nack(many_receivers=False)
 -- plan: FORCED
 WITH later AS MATERIALIZED (SELECT (SELECT clock_timestamp()) + :delay AS due_at)
 UPDATE mesh_deliveries AS d
@@ -1648,7 +1648,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: NACK[True]
+-- name: nack(many_receivers=True)
 -- plan: FORCED
 WITH later AS MATERIALIZED (SELECT (SELECT clock_timestamp()) + :delay AS due_at)
 UPDATE mesh_deliveries AS d
@@ -1674,7 +1674,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: RETRY[False]
+-- name: retry(many_receivers=False)
 -- plan: FORCED
 -- Requeues deliveries with an exponential backoff based on their attempt count. The backoff is multiplied by the jitter
 -- factor `share`.
@@ -1701,7 +1701,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: RETRY[True]
+-- name: retry(many_receivers=True)
 -- plan: FORCED
 WITH lease AS MATERIALIZED (
     SELECT lease.*,
@@ -1724,7 +1724,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: PUT_BACK[False]
+-- name: put_back(many_receivers=False)
 -- plan: FORCED
 -- Requeues deliveries and restores their previous attempt counts.
 WITH later AS MATERIALIZED (SELECT (SELECT clock_timestamp()) + :delay AS due_at)
@@ -1741,7 +1741,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: PUT_BACK[True]
+-- name: put_back(many_receivers=True)
 -- plan: FORCED
 WITH later AS MATERIALIZED (SELECT (SELECT clock_timestamp()) + :delay AS due_at)
 UPDATE mesh_deliveries AS d
@@ -1755,7 +1755,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: EXTEND[False]
+-- name: extend(many_receivers=False)
 -- plan: FORCED
 UPDATE mesh_deliveries AS d
 SET available_at = (SELECT clock_timestamp()) + :lease
@@ -1766,7 +1766,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key;
 
--- name: EXTEND[True]
+-- name: extend(many_receivers=True)
 -- plan: FORCED
 UPDATE mesh_deliveries AS d
 SET available_at = (SELECT clock_timestamp()) + :lease
@@ -1777,7 +1777,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key;
 
--- name: EXTEND_UNLOCKED[False]
+-- name: extend_unlocked(many_receivers=False)
 -- plan: FORCED
 -- Extends leases, skipping deliveries that are locked because they are being settled. No other consumer can claim a
 -- locked delivery. The lock is taken in a subquery because Citus fails to read the rows of a join with FOR UPDATE.
@@ -1803,7 +1803,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: EXTEND_UNLOCKED[True]
+-- name: extend_unlocked(many_receivers=True)
 -- plan: FORCED
 WITH lease AS MATERIALIZED (
     SELECT lease.*
@@ -1826,7 +1826,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: BURY[False]
+-- name: bury(many_receivers=False)
 -- plan: FORCED
 UPDATE mesh_deliveries AS d
 SET state = 'dead', reason = :reason, dead_at = (SELECT clock_timestamp())
@@ -1837,7 +1837,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.receiver, d.message_id;
 
--- name: BURY[True]
+-- name: bury(many_receivers=True)
 -- plan: FORCED
 UPDATE mesh_deliveries AS d
 SET state = 'dead', reason = :reason, dead_at = (SELECT clock_timestamp())
@@ -1861,8 +1861,9 @@ SELECT state
 FROM mesh_deliveries
 WHERE receiver = :receiver AND message_id = :message_id;
 
--- name: ADVANCE[False]
+-- name: advance(many_receivers=False)
 -- plan: FORCED
+-- Return the statement that unblocks the next delivery of each ordering group, or removes an empty group.
 WITH following AS MATERIALIZED (
     SELECT lane.*, head.message_id, (SELECT clock_timestamp()) AS moment
     FROM unnest((SELECT :key::text[])::text[], (SELECT :seq::bigint[])::bigint[]) AS lane (key, seq)
@@ -1890,7 +1891,7 @@ WHERE lane.receiver = ANY(ARRAY[CASE WHEN following.key IS NOT NULL THEN CAST(:r
     AND lane.key = following.key AND lane.receiver = CAST(:receiver AS text) COLLATE "POSIX"
     AND following.message_id IS NULL;
 
--- name: ADVANCE[True]
+-- name: advance(many_receivers=True)
 -- plan: FORCED
 WITH following AS MATERIALIZED (
     SELECT lane.*, head.message_id, (SELECT clock_timestamp()) AS moment
@@ -1921,7 +1922,7 @@ WHERE lane.receiver = ANY(ARRAY[following.receiver]) AND lane.key = following.ke
 
 -- mesh_storage/messaging/sql/batches.py
 
--- name: COUNT_ATTEMPTS[False]
+-- name: count_attempts(many_receivers=False)
 -- plan: FORCED
 -- Stores the attempt counts of deliveries that were claimed without counting the attempt.
 UPDATE mesh_deliveries AS d
@@ -1935,7 +1936,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.message_id;
 
--- name: COUNT_ATTEMPTS[True]
+-- name: count_attempts(many_receivers=True)
 -- plan: FORCED
 UPDATE mesh_deliveries AS d
 SET attempts = lease.attempts
@@ -1947,9 +1948,9 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE
 RETURNING d.message_id;
 
--- name: HELD[False]
+-- name: select_held(many_receivers=False)
 -- plan: FORCED
--- Selects the given leases that are still held.
+-- Return the query for those of the given leases that are still held.
 SELECT d.receiver, d.message_id, d.token
 FROM mesh_deliveries AS d,
     unnest((SELECT :message_id::text[])::text[], (SELECT :token::bigint[])::bigint[]) AS lease (message_id, token)
@@ -1958,7 +1959,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.token = lease.token) IS TRUE AND d.receiver = CAST(:receiver AS text) COLLATE "POSIX"
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE;
 
--- name: HELD[True]
+-- name: select_held(many_receivers=True)
 -- plan: FORCED
 SELECT d.receiver, d.message_id, d.token
 FROM mesh_deliveries AS d,
@@ -2005,7 +2006,7 @@ WHERE o.attrelid = 'mesh_outcomes'::regclass AND o.attnum > 6 AND NOT o.attisdro
             )
     );
 
--- name: DELIVERIES_AS_JSON[False]
+-- name: select_as_json(many_receivers=False)
 -- plan: FORCED
 SELECT d.receiver, d.message_id, CAST(to_jsonb(d) AS text)
 FROM mesh_deliveries AS d,
@@ -2014,7 +2015,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND d.receiver = CASE WHEN lease.message_id IS NOT NULL THEN CAST(:receiver AS text) END
     AND (d.token = lease.token) IS TRUE AND d.receiver = CAST(:receiver AS text) COLLATE "POSIX";
 
--- name: DELIVERIES_AS_JSON[True]
+-- name: select_as_json(many_receivers=True)
 -- plan: FORCED
 SELECT d.receiver, d.message_id, CAST(to_jsonb(d) AS text)
 FROM mesh_deliveries AS d,
@@ -2023,7 +2024,7 @@ FROM mesh_deliveries AS d,
     ) AS lease (receiver, message_id, token)
 WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receiver AND (d.token = lease.token) IS TRUE;
 
--- name: WRITABLE[False]
+-- name: lock_writable(many_receivers=False)
 -- plan: FORCED
 -- Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
 -- without waiting for a lock.
@@ -2039,7 +2040,7 @@ WHERE (
         FOR UPDATE SKIP LOCKED
     );
 
--- name: WRITABLE[True]
+-- name: lock_writable(many_receivers=True)
 -- plan: FORCED
 SELECT lease.receiver, lease.message_id, lease.token
 FROM unnest(
@@ -2053,7 +2054,7 @@ WHERE (SELECT token FROM mesh_outcomes WHERE message_id = lease.message_id AND r
         FOR UPDATE SKIP LOCKED
     );
 
--- name: ANSWERED[False]
+-- name: select_answered(many_receivers=False)
 -- plan: FORCED
 -- Selects the given deliveries that were already acknowledged with a result. Each row also reports whether the stored
 -- result equals `:result`.
@@ -2067,7 +2068,7 @@ CROSS JOIN LATERAL (
     LIMIT 1
 ) AS o;
 
--- name: ANSWERED[True]
+-- name: select_answered(many_receivers=True)
 -- plan: FORCED
 SELECT lease.receiver, lease.message_id, o.result = :result
 FROM unnest(
@@ -2209,9 +2210,9 @@ FROM (
     LIMIT :limit
 ) AS d;
 
--- name: SEARCH_OWN[False]
+-- name: search_own(many_receivers=False)
 -- plan: FORCED
--- Searches `limit` deliveries of one receiver (False) or of several (True) for the expired ones.
+-- Return the query that searches `:limit` deliveries of the receivers for the expired ones.
 SELECT count(*),
     (
         array_agg(receiver) FILTER (
@@ -2264,7 +2265,7 @@ FROM (
     )
 ) AS d;
 
--- name: SEARCH_OWN[True]
+-- name: search_own(many_receivers=True)
 -- plan: FORCED
 SELECT count(*),
     (
@@ -2377,7 +2378,7 @@ SELECT statement_timestamp(),
 
 -- mesh_storage/messaging/sql/discard.py
 
--- name: DISCARD_EXPIRED[False]
+-- name: discard_expired(many_receivers=False)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
@@ -2451,7 +2452,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (lease.key IS NULL OR ARRAY[lease.key, lease.receiver] NOT IN (SELECT ARRAY[key, receiver] FROM blocked))
 RETURNING d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at;
 
--- name: DISCARD_EXPIRED[True]
+-- name: discard_expired(many_receivers=True)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
@@ -2519,7 +2520,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (lease.key IS NULL OR ARRAY[lease.key, lease.receiver] NOT IN (SELECT ARRAY[key, receiver] FROM blocked))
 RETURNING d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at;
 
--- name: DISCARD_ORPHANED[False]
+-- name: discard_orphaned(many_receivers=False)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
@@ -2598,7 +2599,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (lease.key IS NULL OR ARRAY[lease.key, lease.receiver] NOT IN (SELECT ARRAY[key, receiver] FROM blocked))
 RETURNING d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at;
 
--- name: DISCARD_ORPHANED[True]
+-- name: discard_orphaned(many_receivers=True)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
@@ -2667,10 +2668,9 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (lease.key IS NULL OR ARRAY[lease.key, lease.receiver] NOT IN (SELECT ARRAY[key, receiver] FROM blocked))
 RETURNING d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key END, d.seq, d.token, d.expires_at;
 
--- name: RELEASE[False]
+-- name: release(many_receivers=False)
 -- plan: FORCED
--- Undoes the claim of deliveries that have no visible message and were not deleted. `state` is their previous state,
--- and `counted` is the number that the claim added to their attempts.
+-- Return the statement that undoes the claim of deliveries that have no visible message and were not deleted.
 WITH lease AS MATERIALIZED (
     SELECT lease.*
     FROM unnest(
@@ -2696,7 +2696,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id])
     AND (d.token = lease.token) IS TRUE AND d.receiver = CAST(:receiver AS text) COLLATE "POSIX"
 RETURNING d.message_id;
 
--- name: RELEASE[True]
+-- name: release(many_receivers=True)
 -- plan: FORCED
 WITH lease AS MATERIALIZED (
     SELECT lease.*
@@ -2719,15 +2719,9 @@ FROM lease
 WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receiver AND (d.token = lease.token) IS TRUE
 RETURNING d.message_id;
 
--- name: MAY_HIDE_MESSAGES
--- plan: FREE
--- Selects whether policies apply to the current role. As a separate statement, it runs on the Citus coordinator.
-SELECT row_security_active(CAST('mesh_messages' AS regclass));
-
--- name: FIND_ORPHANED[False]
+-- name: find_orphaned(many_receivers=False)
 -- plan: FORCED
--- Finds orphaned deliveries of the given receivers. Only the first `limit` deliveries in the state `due` or `waiting`
--- are examined.
+-- Return the query for the orphans among the first `:limit` due or waiting deliveries of the receivers.
 SELECT d.receiver, d.message_id, d.token
 FROM (
     SELECT first.*
@@ -2752,7 +2746,7 @@ WHERE NOT (
     ) IS NOT NULL
 );
 
--- name: FIND_ORPHANED[True]
+-- name: find_orphaned(many_receivers=True)
 -- plan: FORCED
 SELECT d.receiver, d.message_id, d.token
 FROM (
@@ -2772,6 +2766,11 @@ FROM (
 WHERE NOT (
     (SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1) IS NOT NULL
 );
+
+-- name: MAY_HIDE_MESSAGES
+-- plan: FREE
+-- Selects whether policies apply to the current role. As a separate statement, it runs on the Citus coordinator.
+SELECT row_security_active(CAST('mesh_messages' AS regclass));
 
 -- name: FIND_ABANDONED.single_server
 -- plan: FORCED
@@ -2974,9 +2973,9 @@ FROM heads;
 DELETE FROM mesh_outcomes
 WHERE message_id = ANY((SELECT :id::text[])::text[]);
 
--- name: CANCEL[(False, False)]
+-- name: cancel(by_id=False, held=False)
 -- plan: FORCED
--- Deletes a receiver's open deliveries.
+-- Return the statement that deletes a receiver's open deliveries, or only those of the given messages.
 WITH found AS MATERIALIZED (
     SELECT message_id, receiver, key, state, available_at, expires_at
     FROM (
@@ -3061,7 +3060,7 @@ heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND sta
 SELECT (SELECT count(*) FROM cancelled), false, array_agg(receiver), array_agg(key), array_agg(seq)
 FROM heads;
 
--- name: CANCEL[(False, True)]
+-- name: cancel(by_id=False, held=True)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT message_id, receiver, key, state, available_at, expires_at
@@ -3155,7 +3154,7 @@ SELECT (SELECT count(*) FROM cancelled),
     array_agg(receiver), array_agg(key), array_agg(seq)
 FROM heads;
 
--- name: CANCEL[(True, False)]
+-- name: cancel(by_id=True, held=False)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT message_id, receiver, key, state, available_at, expires_at
@@ -3214,7 +3213,7 @@ heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND sta
 SELECT (SELECT count(*) FROM cancelled), false, array_agg(receiver), array_agg(key), array_agg(seq)
 FROM heads;
 
--- name: CANCEL[(True, True)]
+-- name: cancel(by_id=True, held=True)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT message_id, receiver, key, state, available_at, expires_at
@@ -3281,12 +3280,12 @@ SELECT (SELECT count(*) FROM cancelled),
     array_agg(receiver), array_agg(key), array_agg(seq)
 FROM heads;
 
--- name: CANCEL_ALL[False]
+-- name: cancel_all(many_receivers=False)
 -- plan: FORCED
--- Deletes all deliveries of one receiver, or of several.
--- The same SQL as CANCEL[(False, True)].
+-- Return the statement that deletes all deliveries of the receivers, like `cancel`.
+-- The same SQL as cancel(by_id=False, held=True).
 
--- name: CANCEL_ALL[True]
+-- name: cancel_all(many_receivers=True)
 -- plan: FORCED
 WITH found AS MATERIALIZED (
     SELECT message_id, receiver, key, state, available_at, expires_at
@@ -3381,7 +3380,7 @@ FROM heads;
 
 -- name: WITHDRAW
 -- plan: FORCED
--- Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `CANCEL`.
+-- Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `cancel`.
 WITH found AS MATERIALIZED (
     SELECT message_id, receiver, key, state, available_at, expires_at
     FROM (SELECT * FROM mesh_deliveries WHERE message_id = :message_id) AS d
@@ -3828,6 +3827,2411 @@ ORDER BY m.id;
 
 -- mesh_storage/messaging/sql/backlog.py
 
+-- name: list_open(state=None, of_one=False, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+-- Return the query for a page of the unacknowledged deliveries of one receiver, or of all receivers.
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state=None, of_one=False, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state=None, of_one=False, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state=None, of_one=False, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state=None, of_one=True, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state=None, of_one=True, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state=None, of_one=True, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state=None, of_one=True, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='due', of_one=False, newest_first=False, omits_orphans=False)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq > :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq > :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='due', of_one=False, newest_first=False, omits_orphans=True)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq > :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq > :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='due', of_one=False, newest_first=True, omits_orphans=False)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq < :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq < :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='due', of_one=False, newest_first=True, omits_orphans=True)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq < :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq < :seq AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='due', of_one=True, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                    ORDER BY d.receiver ASC, d.seq ASC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                            ORDER BY d.receiver ASC, d.seq ASC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq > :seq
+                    AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                ORDER BY d.seq ASC
+                LIMIT :limit
+            )
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='due', of_one=True, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                    ORDER BY d.receiver ASC, d.seq ASC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                            ORDER BY d.receiver ASC, d.seq ASC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq > :seq
+                    AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                ORDER BY d.seq ASC
+                LIMIT :limit
+            )
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='due', of_one=True, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                    ORDER BY d.receiver DESC, d.seq DESC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                            ORDER BY d.receiver DESC, d.seq DESC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq < :seq
+                    AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                ORDER BY d.seq DESC
+                LIMIT :limit
+            )
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='due', of_one=True, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                    ORDER BY d.receiver DESC, d.seq DESC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                            ORDER BY d.receiver DESC, d.seq DESC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq < :seq
+                    AND d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                ORDER BY d.seq DESC
+                LIMIT :limit
+            )
+        )
+        UNION ALL (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                AND d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='delayed', of_one=False, newest_first=False, omits_orphans=False)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq > :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='delayed', of_one=False, newest_first=False, omits_orphans=True)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq > :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='delayed', of_one=False, newest_first=True, omits_orphans=False)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq < :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='delayed', of_one=False, newest_first=True, omits_orphans=True)
+-- plan: FREE
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'queued' AND d.seq < :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='delayed', of_one=True, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                    ORDER BY d.receiver ASC, d.seq ASC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                            ORDER BY d.receiver ASC, d.seq ASC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq > :seq
+                    AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                ORDER BY d.seq ASC
+                LIMIT :limit
+            )
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='delayed', of_one=True, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                    ORDER BY d.receiver ASC, d.seq ASC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                            ORDER BY d.receiver ASC, d.seq ASC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq > :seq
+                    AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                ORDER BY d.seq ASC
+                LIMIT :limit
+            )
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='delayed', of_one=True, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                    ORDER BY d.receiver DESC, d.seq DESC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                            ORDER BY d.receiver DESC, d.seq DESC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq < :seq
+                    AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                ORDER BY d.seq DESC
+                LIMIT :limit
+            )
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='delayed', of_one=True, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            WITH timed AS MATERIALIZED (
+                SELECT count(*) < :limit + 20 AS are_few
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq
+                    LIMIT :limit + 20
+                ) AS d
+            ),
+            near AS MATERIALIZED (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                        AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                    ORDER BY d.receiver DESC, d.seq DESC
+                    LIMIT 10 * :limit + 100
+                ) AS d
+                WHERE NOT (SELECT are_few FROM timed) AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                LIMIT :limit
+            ),
+            choice AS MATERIALIZED (
+                SELECT CASE WHEN are_few THEN true WHEN (SELECT count(*) FROM near) = :limit THEN false
+                    ELSE (
+                        SELECT seq
+                        FROM (
+                            SELECT d.*
+                            FROM mesh_deliveries AS d
+                            WHERE state COLLATE "C" = 'queued' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver
+                                AND :receiver AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                            ORDER BY d.receiver DESC, d.seq DESC
+                            LIMIT 1 OFFSET 10 * :limit + 100
+                        ) AS d
+                    ) IS NOT NULL END AS sorts
+                FROM timed
+            )
+            SELECT *
+            FROM near
+            WHERE NOT (SELECT sorts FROM choice)
+            UNION ALL (
+                SELECT *
+                FROM (
+                    SELECT d.*
+                    FROM mesh_deliveries AS d
+                    WHERE receiver = :receiver AND state IN ('queued', 'leased')
+                        AND NOT d.available_at <= statement_timestamp()
+                    ORDER BY available_at, seq OFFSET 0
+                ) AS d
+                WHERE (SELECT sorts FROM choice) AND state = 'queued' AND d.seq < :seq
+                    AND NOT d.available_at <= statement_timestamp()
+                    AND (
+                        expires_at <= statement_timestamp() AND state <> 'dead'
+                            AND (state <> 'leased' OR available_at <= statement_timestamp())
+                    ) IS NOT TRUE
+                    AND (
+                        (
+                            SELECT true
+                            FROM mesh_messages AS m
+                            WHERE m.id = ANY(ARRAY[d.message_id])
+                            ORDER BY m.id
+                            LIMIT 1
+                        ) IS NOT NULL
+                    )
+                ORDER BY d.seq DESC
+                LIMIT :limit
+            )
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='leased', of_one=False, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq > :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='leased', of_one=False, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq > :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='leased', of_one=False, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq < :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='leased', of_one=False, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND d.seq < :seq AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='leased', of_one=True, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='leased', of_one=True, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq
+                AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='leased', of_one=True, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='leased', of_one=True, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'leased' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq
+                AND NOT d.available_at <= statement_timestamp()
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='waiting', of_one=False, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='waiting', of_one=False, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='waiting', of_one=False, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='waiting', of_one=False, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='waiting', of_one=True, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='waiting', of_one=True, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='waiting', of_one=True, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='waiting', of_one=True, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'waiting' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='dead', of_one=False, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='dead', of_one=False, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='dead', of_one=False, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='dead', of_one=False, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='dead', of_one=True, newest_first=False, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='dead', of_one=True, newest_first=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq > :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver ASC, d.seq ASC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq ASC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq ASC;
+
+-- name: list_open(state='dead', of_one=True, newest_first=True, omits_orphans=False)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
+-- name: list_open(state='dead', of_one=True, newest_first=True, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
+    m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
+FROM (
+    SELECT *
+    FROM (
+        (
+            SELECT d.*
+            FROM mesh_deliveries AS d
+            WHERE state COLLATE "C" = 'dead' AND state COLLATE "C" > '' AND receiver BETWEEN :receiver AND :receiver
+                AND receiver = CAST(:receiver AS text) COLLATE "POSIX" AND d.seq < :seq AND true
+                AND (
+                    expires_at <= statement_timestamp() AND state <> 'dead'
+                        AND (state <> 'leased' OR available_at <= statement_timestamp())
+                ) IS NOT TRUE
+                AND (
+                    (
+                        SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1
+                    ) IS NOT NULL
+                )
+            ORDER BY d.receiver DESC, d.seq DESC
+            LIMIT :limit
+        )
+    ) AS d
+    ORDER BY d.seq DESC
+    LIMIT :limit
+) AS d
+LEFT JOIN LATERAL (
+    SELECT m.id, m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
+    FROM mesh_messages AS m
+    WHERE m.id = ANY(ARRAY[d.message_id]) AND m.to_node = CAST(:receiver AS text) COLLATE "POSIX"
+    ORDER BY m.id
+    LIMIT 1
+) AS m ON true
+ORDER BY d.seq DESC;
+
 -- name: REDRIVE_ALL
 -- plan: FORCED
 WITH dead AS MATERIALIZED (
@@ -3892,7 +6296,28 @@ redriven AS (
 SELECT count(*)
 FROM redriven;
 
--- name: DEAD[False]
+-- name: list_dead(of_one=False, omits_orphans=False)
+-- plan: LISTING
+-- Return the query for a page of the dead-lettered deliveries of one receiver, or of all receivers.
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL
+FROM mesh_deliveries AS d
+WHERE d.state = 'dead' AND (d.receiver, d.seq) > (:receiver, :seq)
+ORDER BY d.receiver, d.seq
+LIMIT :limit;
+
+-- name: list_dead(of_one=False, omits_orphans=True)
+-- plan: LISTING
+SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
+    NULL, NULL, NULL, NULL, NULL, NULL
+FROM mesh_deliveries AS d
+WHERE d.state = 'dead'
+    AND ((SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1) IS NOT NULL)
+    AND (d.receiver, d.seq) > (:receiver, :seq)
+ORDER BY d.receiver, d.seq
+LIMIT :limit;
+
+-- name: list_dead(of_one=True, omits_orphans=False)
 -- plan: LISTING
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
@@ -3908,7 +6333,7 @@ WHERE d.state = 'dead' AND d.receiver = :receiver AND d.seq > :seq
 ORDER BY d.seq
 LIMIT :limit;
 
--- name: DEAD[True]
+-- name: list_dead(of_one=True, omits_orphans=True)
 -- plan: LISTING
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
@@ -3924,26 +6349,6 @@ WHERE d.state = 'dead'
     AND ((SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1) IS NOT NULL)
     AND d.receiver = :receiver AND d.seq > :seq
 ORDER BY d.seq
-LIMIT :limit;
-
--- name: DEAD_OF_ALL[False]
--- plan: LISTING
-SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
-    NULL, NULL, NULL, NULL, NULL, NULL
-FROM mesh_deliveries AS d
-WHERE d.state = 'dead' AND (d.receiver, d.seq) > (:receiver, :seq)
-ORDER BY d.receiver, d.seq
-LIMIT :limit;
-
--- name: DEAD_OF_ALL[True]
--- plan: LISTING
-SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
-    NULL, NULL, NULL, NULL, NULL, NULL
-FROM mesh_deliveries AS d
-WHERE d.state = 'dead'
-    AND ((SELECT true FROM mesh_messages AS m WHERE m.id = ANY(ARRAY[d.message_id]) ORDER BY m.id LIMIT 1) IS NOT NULL)
-    AND (d.receiver, d.seq) > (:receiver, :seq)
-ORDER BY d.receiver, d.seq
 LIMIT :limit;
 
 -- name: BACKLOG

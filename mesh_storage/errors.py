@@ -261,7 +261,8 @@ _LOCAL_JOIN_ADVICE = (
     "In a distributed database, a subquery on node states or messages cannot refer to another table. Replace "
     "Node.state.has(condition) with Node.id.in_(select(NodeState.node_id).where(condition))."
 )
-_OF_KEYS = ("23503", "23505")
+_FOREIGN_KEY_VIOLATION = "23503"
+_UNIQUE_VIOLATION = "23505"
 _OF_ROWS = ("23502", "23514")
 # These errors mean that a pooler ran a statement in a different session from the one that prepared it.
 _PREPARED_ELSEWHERE = ("26000", "42P05")
@@ -301,7 +302,7 @@ _WORKER_FAILED = (
 def is_stale_prepared_statement(error: MeshStorageError) -> bool:
     """Return whether an error means that a prepared statement is missing on the server or is outdated."""
     return error.sqlstate in _PREPARED_ELSEWHERE or (
-        isinstance(error, UnavailableError) and error.sqlstate == _RESULT_TYPE_CHANGED[0]
+        isinstance(error, UnavailableError) and error.sqlstate == NOT_SUPPORTED
     )
 
 
@@ -424,7 +425,7 @@ def _describe_key(error: psycopg.Error) -> str | None:
     """
     from mesh_storage.models.base import attribute_of, is_library_table
 
-    table = _get_table_and_constraint(error)[0]
+    table, _ = _get_table_and_constraint(error)
     detail = error.diag.message_detail or ""
     if table is None:
         return None
@@ -434,7 +435,9 @@ def _describe_key(error: psycopg.Error) -> str | None:
         return repr(row[1])
     # When deleting a referenced row fails, the DETAIL field lists the columns of the referenced table, but `table`
     # names the referencing table.
-    is_about_table = error.sqlstate == _OF_KEYS[1] or (error.sqlstate == _OF_KEYS[0] and is_library_table(table))
+    is_about_table = error.sqlstate == _UNIQUE_VIOLATION or (
+        error.sqlstate == _FOREIGN_KEY_VIOLATION and is_library_table(table)
+    )
     if is_about_table and (key := re.match(r"[^(]*\(([^()]+)\)=\((.*)\)", detail, re.DOTALL)):
         columns = [column.strip('"') for column in key[1].split(", ")]
         if (table, columns) == ("nodes", ["mesh_id", "node_name"]):

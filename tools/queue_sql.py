@@ -37,7 +37,11 @@ HEADER = """\
 -- Each has the name of the constant or function that builds it. "Query plans" in architecture.md explains the
 -- plans, and conditions such as `= ANY(ARRAY[...])` and `IS TRUE`.
 """
-CHOICES: dict[str, tuple[object, ...]] = {"bool": (False, True), "State | None": (None, *get_args(State))}
+CHOICES: dict[object, tuple[object, ...]] = {
+    bool: (False, True),
+    "bool": (False, True),
+    "State | None": (None, *get_args(State)),
+}
 """The values of a parameter, by its annotation."""
 
 WIDTH = 120
@@ -146,9 +150,6 @@ def list_variants(name: str, value: object) -> Iterator[tuple[str, Statement]]:
         yield f"{name}.distributed", value.distributed
     elif isinstance(value, InsertTemplate):
         yield name, Statement(value.render_one())
-    elif isinstance(value, dict):
-        for key, member in value.items():
-            yield from list_variants(f"{name}[{key!r}]", member)
     elif callable(value) and inspect.isfunction(function := inspect.unwrap(value)):
         signature = inspect.signature(function)
         choices = {name: CHOICES.get(parameter.annotation) for name, parameter in signature.parameters.items()}

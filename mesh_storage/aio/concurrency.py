@@ -98,8 +98,9 @@ async def join_owned(owner: object) -> None:
 
 async def join_all(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool) -> None:
     """Wait for all tasks and raise the first error. If the caller is or was cancelled, cancel the tasks too."""
-    for task in started if is_interrupted else ():
-        task.cancel()
+    if is_interrupted:
+        for task in started:
+            task.cancel()
     for result in await asyncio.gather(*started, return_exceptions=True):
         if isinstance(result, BaseException) and not is_interrupted:
             raise result

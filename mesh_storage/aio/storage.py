@@ -40,7 +40,7 @@ from mesh_storage.postgres.connect.conninfo import login
 from mesh_storage.postgres.connect.target import Server
 from mesh_storage.postgres.connect.url import as_url
 from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.options import DEFAULT_OPTIONS, Durability, Isolation, TransactionOptions
+from mesh_storage.postgres.transaction.options import READ_ONLY, READ_WRITE, Durability, Isolation, TransactionOptions
 from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
@@ -748,7 +748,7 @@ class AsyncMeshStorage(AsyncStorageView):
         """Return the context manager for a unit of work. Default options skip validation."""
         is_usual = isolation is None and timeout is None and lease is None and position is False
         if is_usual and durability == "strict" and type(read_only) is bool:
-            options = DEFAULT_OPTIONS[read_only]
+            options = READ_ONLY if read_only else READ_WRITE
         else:
             if lease is not None and not hasattr(lease, "fence"):
                 raise InvalidInputError(f"lease must be a lease, not {type(lease).__name__}", field="lease")

@@ -97,7 +97,8 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
     backup.
     """
     oids = {name: oid_of(connection, quoted(*name)) for name in manifest.own_tables.values()}
-    for table, backed_up in manifest.own.revisions.items() if manifest.own else ():
+    revisions = manifest.own.revisions if manifest.own else {}
+    for table, backed_up in revisions.items():
         name = manifest.own_tables[table]
         current = _revisions(connection, name) if oids[name] else []
         if current and current != backed_up:
@@ -111,14 +112,16 @@ def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
 
 def advance_sequences(connection: Driver, manifest: Manifest) -> None:
     """Advance each application sequence to its value in the backup, unless the sequence is already past that value."""
-    for sequence in manifest.own.sequences if manifest.own else ():
-        name = quoted(*sequence.name)
-        value(connection, _ADVANCE.format(name), name, sequence.last, sequence.given, name)
+    if manifest.own:
+        for sequence in manifest.own.sequences:
+            name = quoted(*sequence.name)
+            value(connection, _ADVANCE.format(name), name, sequence.last, sequence.given, name)
 
 
 def is_version(name: Name) -> bool:
     """Return whether a table is the application's Alembic version table."""
-    return name[1] == _VERSION_TABLE
+    _, table = name
+    return table == _VERSION_TABLE
 
 
 def _revisions(connection: Driver, name: Name) -> list[str]:

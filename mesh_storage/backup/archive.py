@@ -176,7 +176,8 @@ class ArchiveLoader:
                 names = entry.find(dump_script.ADD_FOREIGN_KEY)
                 if error.sqlstate not in _NO_TABLE or not names:
                     raise
-                missing += dump_script.split_identifiers(names[0][0])
+                table, *_ = names[0]
+                missing += dump_script.split_identifiers(table)
             self._note_built()
         if missing:
             logger.warning(
@@ -202,7 +203,8 @@ class ArchiveLoader:
         if self._to_create is None:
             return True
         if created := entry.find(dump_script.CREATE_RELATION):
-            return created[0][0] in self._to_create
+            relation, *_ = created[0]
+            return relation in self._to_create
         return any(map(entry.mentions, self._to_create))
 
     def _copy(self, data: TableData) -> None:

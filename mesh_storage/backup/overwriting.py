@@ -68,10 +68,13 @@ def check(existing: Existing, *, overwrite: bool) -> None:
     catalog.check_kinds(existing.connection, existing.oids)
     if location.tables and location.revision is not None and location.revision not in schema.revisions():
         schema.check(location.revision)
-    for name in () if overwrite else existing.names:
+    if overwrite:
+        return
+    for name in existing.names:
         if not is_version(name) and value(existing.connection, f"SELECT EXISTS (SELECT FROM {catalog.only([name])})"):
+            _, table = name
             raise ConflictError(
-                f"the table {name[1]} contains rows; restore with overwrite (--overwrite) to replace the rows of all "
+                f"the table {table} contains rows; restore with overwrite (--overwrite) to replace the rows of all "
                 "tables in the backup"
             )
 

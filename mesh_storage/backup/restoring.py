@@ -209,7 +209,11 @@ def _select(existing: overwriting.Existing, manifest: Manifest) -> archive.Selec
             f"the version table of the backup is named {former}, which another service uses here; restore it into a "
             "separate database, and take a new backup there"
         )
-    to_refill = {name: (name[0], target_names[table]) for table, name in manifest.ours.items() if table in target_names}
+    to_refill = {
+        (namespace, name): (namespace, target_names[table])
+        for table, (namespace, name) in manifest.ours.items()
+        if table in target_names
+    }
     to_refill |= {name: name for name in existing.app_owned}
     sequences = [sequence.name for sequence in manifest.own.sequences] if manifest.own else []
     new_sequences = [name for name in sequences if not oid_of(connection, quoted(*name))]

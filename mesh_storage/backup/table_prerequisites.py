@@ -70,12 +70,13 @@ def definitions(connection: Driver, needed: Dependencies, script: bytes) -> Iter
 def create(connection: Driver, manifest: Manifest) -> None:
     """Create any missing objects that the backup's tables depend on. Function bodies are not validated."""
     connection.execute("SET LOCAL check_function_bodies = off")
-    for need in manifest.own.needs if manifest.own else ():
-        try:
-            with connection.transaction():
-                value(connection, _EXISTS, need.kind, need.names, need.arguments)
-        except _UNKNOWN:
-            execute(connection, need.definition)
+    if manifest.own:
+        for need in manifest.own.needs:
+            try:
+                with connection.transaction():
+                    value(connection, _EXISTS, need.kind, need.names, need.arguments)
+            except _UNKNOWN:
+                execute(connection, need.definition)
     for name, definition in manifest.definitions.items():
         if value(connection, f"SELECT {'to_regprocedure' if name.endswith(')') else 'to_regtype'}(%s)", name) is None:
             execute(connection, definition)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from mesh_storage.batching.operation import (
     MAX_VALUE_SIZE,
@@ -34,6 +34,14 @@ CLAIM_EACH = claim_each(on_shard=False)
 CLAIM_ON_SHARD = claim_each(on_shard=True)
 
 
+class _Share(NamedTuple):
+    """The part of a receiver's claimed deliveries that belongs to one caller."""
+
+    receiver: str
+    start: int
+    stop: int
+
+
 class _Claim(Operation):
     """An item is the receiver, the limit, the lease and `max_attempts`. A call's row is a tuple of delivery rows."""
 
@@ -46,30 +54,35 @@ class _Claim(Operation):
     def batch(self, items: list[Row]) -> BatchStatement | None:
         terms: dict[str, tuple[timedelta, int]] = {}
         counts: dict[str, int] = {}
-        shares: list[tuple[str, int, int] | None] = []
-        for claim in encode_valid(
-            items, lambda items: [(check_receiver("receiver", item[0]), *check_claim(*item[1:])) for item in items]
-        ):
-            # The callers of one receiver divide its deliveries in arrival order, provided that their terms are equal.
-            if claim is None or terms.setdefault(claim[0], claim[2:]) != claim[2:]:
-                shares.append(None)
-                continue
-            receiver, limit = claim[:2]
-            start = counts.get(receiver, 0)
-            counts[receiver] = start + limit
-            shares.append((receiver, start, start + limit))
+        shares: list[_Share | None] = []
+        for claim in encode_valid(items, _check_claims):
+            share = None
+            if claim is not None:
+                receiver, limit, lease, max_attempts = claim
+                # The callers of one receiver divide its deliveries in arrival order, if their terms are equal.
+                if terms.setdefault(receiver, (lease, max_attempts)) == (lease, max_attempts):
+                    start = counts.get(receiver, 0)
+                    counts[receiver] = start + limit
+                    share = _Share(receiver, start, start + limit)
+            shares.append(share)
         if not counts:
             return None
 
         def split(rows: list[Row]) -> list[Row | None]:
-            unusual = {row[0] for row in rows if row[1] is None}
-            found: dict[str, list[Row]] = {}
+            claimed: dict[str, list[Row]] = {}
+            run_separately: set[str] = set()
             for row in rows:
-                found.setdefault(row[0], []).append(row)
-            return [
-                None if share is None or share[0] in unusual else tuple(found.get(share[0], ())[share[1] : share[2]])
-                for share in shares
-            ]
+                receiver, attempts = row[:2]
+                claimed.setdefault(receiver, []).append(row)
+                if attempts is None:
+                    run_separately.add(receiver)
+
+            def take(share: _Share | None) -> Row | None:
+                if share is None or share.receiver in run_separately:
+                    return None
+                return tuple(claimed.get(share.receiver, ())[share.start : share.stop])
+
+            return [*map(take, shares)]
 
         leases, attempts = zip(*terms.values(), strict=True)
         parameters = {"receiver": [*counts], "count": [*counts.values()], "lease": [*leases], "attempts": [*attempts]}
@@ -79,7 +92,8 @@ class _Claim(Operation):
         return [*map(read_delivery, row)]
 
     def find_shard(self, item: Row, shard_map: ShardMap) -> Shard:
-        return shard_map.receivers.find(item[0])
+        receiver, *_ = item
+        return shard_map.receivers.find(receiver)
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         return batch.on_worker(worker_calls.CLAIM, self.sharded_by)
@@ -111,9 +125,8 @@ class _Ack(Operation):
         def split(rows: list[Row]) -> list[Row | None]:
             removed = {row[:2] for row in rows}
             outcomes = [() if keys and removed.issuperset(keys) else None for keys in keys_by_call]
-            if sum(len(keys) for keys, outcome in zip(keys_by_call, outcomes, strict=True) if outcome == ()) < len(
-                rows
-            ):
+            settled = sum(len(keys) for keys, outcome in zip(keys_by_call, outcomes, strict=True) if outcome == ())
+            if settled < len(rows):
                 raise ConflictError("a call holds only some of its leases")
             return [*outcomes]
 
@@ -127,8 +140,9 @@ class _Ack(Operation):
 
     def find_shard(self, item: Row, shard_map: ShardMap) -> Shard | None:
         # The worker commits its batch at once, so it could not undo a call that holds only some of its leases.
-        leases = [*_leases_of(item[0], None, None)]
-        return shard_map.receivers.find(leases[0][0]) if len(leases) == 1 else None
+        claims, _, _ = item
+        receivers = [receiver for receiver, _ in _leases_of(claims, None, None)]
+        return shard_map.receivers.find(receivers[0]) if len(receivers) == 1 else None
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         batch = batch.on_worker(worker_calls.ACK, self.sharded_by)
@@ -169,34 +183,42 @@ class _Nack(Operation):
         """Return nothing, as `nack` does."""
 
 
+def _check_claims(items: list[Row]) -> list[Row]:
+    return [(check_receiver("receiver", receiver), *check_claim(*terms)) for receiver, *terms in items]
+
+
 def _leases_of(claims: Row, receiver: object, value: object) -> dict[Row, Row]:
     """Return the parameters of a call by receiver and message id, or nothing if the call must run separately."""
     leases: dict[Row, Row] = {}
     for claim in claims:
         if isinstance(claim, Delivery):
-            lease = claim.receiver, claim.message.id, claim.token
+            name, message_id, token = claim.receiver, claim.message.id, claim.token
         elif isinstance(claim, str):
             try:
-                lease = receipts.decode(claim)
+                name, message_id, token = receipts.decode(claim)
             except InvalidInputError:
                 return {}
         else:
             return {}
-        if receiver is not None and receiver != lease[0]:
+        if receiver is not None and receiver != name:
             return {}
-        leases[lease[:2]] = (*lease, value)
+        leases[name, message_id] = (name, message_id, token, value)
     return leases if len(leases) == len(claims) else {}
 
 
 def _unblock_keys(removed: list[Row]) -> Iterator[Step]:
     if heads := settle_sql.heads(removed):
-        yield settle_sql.ADVANCE[settle_sql.SEVERAL_RECEIVERS], sorted_columns(("receiver", "key", "seq"), heads)
+        yield settle_sql.advance(many_receivers=True), sorted_columns(("receiver", "key", "seq"), heads)
 
 
 def _record_results(parameters: Parameters, removed: list[Row]) -> Iterator[Step]:
     held = set(removed)
     leases = zip(*(parameters[name] for name in ("receiver", "message_id", "token", "content")), strict=True)
-    return RECORD.bind((*lease[:3], "done", lease[3]) for lease in leases if lease[:2] in held and lease[3] is not None)
+    return RECORD.bind(
+        (receiver, message_id, token, "done", result)
+        for receiver, message_id, token, result in leases
+        if (receiver, message_id) in held and result is not None
+    )
 
 
 _CLAIM = _Claim()

@@ -18,13 +18,14 @@ from mesh_storage.batching.operation import (
 )
 from mesh_storage.kv.sql import STATE, check_ttl
 from mesh_storage.nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
-from mesh_storage.postgres.statement import Row, Statement
+from mesh_storage.postgres.statement import Row, Statement, index_by_key
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables.sql import KeyValueStatements
 
 Item = tuple[str, Any, timedelta | None]
 """The key, the value and the validated time to live."""
+_NO_ENTRY = (None, None, None, None)
 _JSONB_VERSION = "\x01"
 """The prefix of a jsonb value in the binary protocol, which the row loader expects."""
 
@@ -44,28 +45,29 @@ class _Upsert(Operation):
         self._statement = statement
 
     def batch(self, items: list[Item]) -> BatchStatement | None:
-        encoded = [
-            entry if entry is not None and len(entry[1]) <= MAX_VALUE_SIZE else None
-            for entry in encode_valid(items, self._encode)
-        ]
+        encoded = encode_valid(items, self._encode)
         valid = [entry for entry in encoded if entry is not None]
         if not valid:
             return None
 
         def split(rows: list[Row]) -> list[Row | None]:
-            by_key = {row[0]: row for row in rows}
-            return [
-                None if entry is None or (row := by_key.get(entry[0])) is None else self._row(entry[3], row)
-                for entry in encoded
-            ]
+            by_key = index_by_key(rows)
+            outcomes: list[Row | None] = []
+            for entry in encoded:
+                key, _, _, value = entry or _NO_ENTRY
+                row = by_key.get(key)
+                outcomes.append(None if row is None else self._row(value, row))
+            return outcomes
 
         return BatchStatement(self._statement, sorted_columns(("key", "value", "ttl"), valid), split)
 
     def result(self, item: Item, row: Row) -> Any:
-        return self._entries.load.of_values((item[0], *row))
+        key, _, _ = item
+        return self._entries.load.of_values((key, *row))
 
     def find_shard(self, item: Item, shard_map: ShardMap) -> Shard:
-        return shard_map.nodes.find(item[0])
+        key, _, _ = item
+        return shard_map.nodes.find(key)
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         merges = self._statement is MERGE_MANY
@@ -84,12 +86,13 @@ class _Upsert(Operation):
     def _row(self, value: object, returned: Row) -> Row:
         return (value, *returned[1:])
 
-    def _encode(self, items: list[Item]) -> list[Row]:
-        """Return the key, the parameter, the time to live and a copy of the value for each item."""
+    def _encode(self, items: list[Item]) -> list[Row | None]:
+        """Return the key, the parameter, the time to live and a copy of the value for each item, unless it is large."""
         keys, values, ttls = zip(*items, strict=True)
         checked = self._entries.check_key.column([*keys])
         sent, stored = self._entries.check_values([*values], checked)
-        return [*zip(checked, sent, ttls, stored, strict=True)]
+        entries = zip(checked, sent, ttls, stored, strict=True)
+        return [entry if len(value) <= MAX_VALUE_SIZE else None for entry, value in zip(entries, sent, strict=True)]
 
 
 class _Merge(_Upsert):

@@ -20,7 +20,7 @@ from mesh_storage.messaging.sql.enqueue import KEY_LENGTH, OVERTAKEN, send_each
 from mesh_storage.messaging.types import check_times
 from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import UndoLog, mark_written
-from mesh_storage.postgres.statement import Parameters, Row, Statement, Step
+from mesh_storage.postgres.statement import Parameters, Row, Statement, Step, index_by_key
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables import validation
@@ -29,9 +29,6 @@ Item = tuple[Message, timedelta | None, timedelta | None, str | None]
 """The message, and its validated delay, time until expiry and ordering key."""
 
 _PARAMETERS = (*store_sql.CHECKS, "delay", "expires", "key", "position")
-_CONTENT = _PARAMETERS.index("content")
-_KEY = _PARAMETERS.index("key")
-_NUMBERED = {keyed: send_each(keyed=keyed, is_numbered=True) for keyed in (False, True)}
 
 
 class _Insert(Operation):
@@ -48,31 +45,37 @@ class _Insert(Operation):
     def batch(self, items: list[Item]) -> BatchStatement | None:
         by_id: dict[str, Row] = {}
         ids: list[str | None] = []
-        for position, encoded_item in enumerate(encode_valid(items, _encode)):
+        keys: dict[str, str | None] = {}
+        for position, encoded in enumerate(encode_valid(items, _encode)):
+            ids.append(None)
+            if encoded is None:
+                continue
+            message_id, _, _, content, *_, key = encoded
             # Sends with different ordering keys can have the same id.
-            if encoded_item is None or len(encoded_item[_CONTENT]) > MAX_VALUE_SIZE or encoded_item[0] in by_id:
-                ids.append(None)
-            else:
-                ids.append(encoded_item[0])
-                by_id[encoded_item[0]] = (*encoded_item, position)
+            if len(content) <= MAX_VALUE_SIZE and message_id not in by_id:
+                ids[position] = message_id
+                by_id[message_id] = (*encoded, position)
+                keys[message_id] = key
         if not by_id:
             return None
 
         def split(rows: list[Row]) -> list[Row | None]:
-            if self._is_keyed and any(row[3] != by_id[row[0]][_KEY] for row in rows):
+            if self._is_keyed and any(stored_key != keys[message_id] for message_id, _, _, stored_key, *_ in rows):
                 raise ConflictError("a deleted message left a delivery with another key")
-            return [*map({row[0]: row for row in rows}.get, ids)]
+            return [*map(index_by_key(rows).get, ids)]
 
         return BatchStatement(self._statement, sorted_columns(_PARAMETERS, [*by_id.values()]), split, self._is_keyed)
 
     def result(self, item: Item, row: Row) -> Message:
-        message = item[0]
-        vars(message).update(timestamp=row[1], created_at=row[2], queued=self is not _STORE)
+        message, _, _, _ = item
+        timestamp, created_at = row[1:3]
+        vars(message).update(timestamp=timestamp, created_at=created_at, queued=self is not _STORE)
         mark_written(message, UndoLog(), ())  # The write is committed, so the undo log is never used.
         return message
 
     def find_shard(self, item: Item, shard_map: ShardMap) -> Shard | None:
-        receiver = vars(item[0]).get("to_node")
+        message, _, _, _ = item
+        receiver = vars(message).get("to_node")
         return shard_map.receivers.find(receiver) if isinstance(receiver, str) else None
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
@@ -83,7 +86,7 @@ class _Insert(Operation):
         if self is _STORE:
             return batch
         count = max(batch.parameters["position"]) + 1
-        batch = batch._replace(statement=_NUMBERED[self._is_keyed], delivery_numbers=count)
+        batch = batch._replace(statement=send_each(keyed=self._is_keyed, is_numbered=True), delivery_numbers=count)
         return batch._replace(follow_up=partial(_check_order, batch.parameters)) if self._is_keyed else batch
 
 

@@ -87,7 +87,7 @@ Bind = Callable[..., Binding]
 separately, so that the repository method can reject the arguments."""
 
 
-def encode_valid(items: list[Any], encode: Callable[[list[Any]], list[Row]]) -> list[Row | None]:
+def encode_valid(items: list[Any], encode: Callable[[list[Any]], Iterable[Row | None]]) -> list[Row | None]:
     """Return the encoded form of each item, or None for an invalid item. Valid items are encoded in bulk."""
     try:
         return [*encode(items)]

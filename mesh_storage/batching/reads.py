@@ -13,7 +13,7 @@ from mesh_storage.orm.listeners import READS
 from mesh_storage.orm.lookups import BatchLookup, match_unique
 from mesh_storage.orm.model_info import ModelInfo
 from mesh_storage.orm.session_class import SessionFactory
-from mesh_storage.postgres.statement import IDENTITIES, Row
+from mesh_storage.postgres.statement import IDENTITIES, Row, index_by_key
 from mesh_storage.sharding import worker_calls
 from mesh_storage.sharding.shard_map import Shard, ShardMap
 from mesh_storage.tables.sql import TableStatements
@@ -33,10 +33,10 @@ class _EntryRead(Operation):
         return self, None, (key, self._table.check_key.one(key), is_required)
 
     def batch(self, items: list[tuple[str, str, bool]]) -> BatchStatement:
-        keys = [item[1] for item in items]
+        keys = [checked for _, checked, _ in items]
 
         def split(rows: list[Row]) -> list[Row]:
-            by_key = {row[0]: row for row in rows}
+            by_key = index_by_key(rows)
             return [by_key.get(key, ()) for key in keys]
 
         return BatchStatement(self._table.select_many, {"key": [*{*keys}]}, split)
@@ -44,12 +44,14 @@ class _EntryRead(Operation):
     def result(self, item: tuple[str, str, bool], row: Row) -> Any:
         if row:
             return self._table.load.one(row)
-        if item[2]:
-            raise NotFoundError(self._table.name, item[0])
+        key, _, is_required = item
+        if is_required:
+            raise NotFoundError(self._table.name, key)
         return None
 
     def find_shard(self, item: tuple[str, str, bool], shard_map: ShardMap) -> Shard:
-        return shard_map.nodes.find(item[1])
+        _, checked, _ = item
+        return shard_map.nodes.find(checked)
 
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         return batch._replace(statement=worker_calls.GET_STATES)
@@ -75,13 +77,14 @@ class _ModelRead(Operation):
 
     def batch(self, items: list[tuple[Row, Row, bool]]) -> BatchStatement:
         lookup = self._lookup
-        return BatchStatement(*lookup.bind([item[1] for item in items]), partial(lookup.split, len(items)))
+        return BatchStatement(*lookup.bind([encoded for _, encoded, _ in items]), partial(lookup.split, len(items)))
 
     def result(self, item: tuple[Row, Row, bool], row: Row) -> Any:
         if row:
             return self._model.one(row)
-        if item[2]:
-            raise self._model.not_found(item[0]) if self._unique is None else self._model.no_match(item[0])
+        given, _, is_required = item
+        if is_required:
+            raise self._model.not_found(given) if self._unique is None else self._model.no_match(given)
         return None
 
 

@@ -24,7 +24,7 @@ from mesh_storage.postgres.statement import Row, Statement
 _MAX_CHANGES = 10_000
 """Maximum number of changes to read. If there are more changes, all keys are treated as changed."""
 
-_AGGREGATES = {EXPIRY[table]: WATCHED[table][0] for table in EXPIRY}
+_AGGREGATES = {EXPIRY[table]: WATCHED[table].repository for table in EXPIRY}
 """Maps the name under which the change log records expiry time changes to the name of the affected repository."""
 # Application tables are never cached. This condition excludes their changes, which then do not count toward the query's
 # row limit.
@@ -100,6 +100,6 @@ def read_changes(rows: Sequence[Row], since: str | None) -> ChangedKeys:
         )
     changed = None
     if kept and history == since and len(rows) <= _MAX_CHANGES:
-        logged: list[tuple[str, str]] = [row[6:] for row in rows if row[6] is not None]
-        changed = frozenset((_AGGREGATES.get(aggregate, aggregate), key) for aggregate, key in logged)
+        logged: list[tuple[str, str]] = [(table, key) for *_, table, key in rows if table is not None]
+        changed = frozenset((_AGGREGATES.get(table, table), key) for table, key in logged)
     return ChangedKeys(SnapshotPosition(history, number), snapshot, now, changed, secured.split())

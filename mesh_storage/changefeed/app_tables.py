@@ -108,7 +108,7 @@ class AppTable(Watched):
 
 def service_tables(names: Mapping[str, Any], rows: Sequence[Row]) -> list[Watched]:
     """Build the watched tables from the rows of `LOOK_UP`. `names` maps each table name to its model or None."""
-    tables = {row[0]: _CatalogRow(*row) for row in rows}
+    tables = {name: _CatalogRow(name, *columns) for name, *columns in rows}
     if unknown := [name for name in names if name not in tables]:
         raise InvalidInputError(
             f"aggregates must be {', '.join(WATCHABLE)}, or tables for which a migration has called watch_table; not "

@@ -129,8 +129,10 @@ def _on_disk(answer: CursorRow, now: Cursor, since: Cursor | None) -> int:
         known.append(answer.latest + 1)
     if since is not None:
         known.append(since.xmax)
-        if since.ahead is not None and answer.flushed >= since.ahead[1]:
-            known.append(since.ahead[0])
+        if since.ahead is not None:
+            xmax, inserted = since.ahead
+            if answer.flushed >= inserted:
+                known.append(xmax)
     return max(known)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
+from operator import itemgetter
 from typing import Any
 
 from mesh_storage.changefeed.cursor import (
@@ -35,6 +36,8 @@ PART_SIZE = 250
 Small parts are cheaper, because most of their objects are freed before Python's garbage collector examines them a
 second time. Parts of 1,000 changes use about 50% more CPU.
 """
+_get_table = itemgetter(0)
+_get_change = itemgetter(0, 1, 2)
 
 
 class ChangeQuery:
@@ -53,21 +56,24 @@ class ChangeQuery:
         self._lost = {table.lost for table in watched if table.lost}
         # Application models are read in text format, as their repositories read them.
         self._binary = all(table.model is None for table in watched)
-        self.whole = {
-            True: self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST)),
-            False: self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ)),
-        }
-        """Statements that read a batch and its cursor. If there are `limit` or more changes, they return only the
-        cursor. The dictionary key is True for the initial batch, which contains all existing rows."""
-        self.streamed = {
-            True: self._statement(self._select_unlimited(self._tables(limited=False), _ALL)),
-            False: self._statement(self._select_unlimited(self._log(limited=False), _LAST)),
-        }
-        """Statements that read a batch of any size, without its cursor. The dictionary key is True for the initial
-        batch."""
+        self._first_whole = self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST))
+        self._next_whole = self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ))
+        self._first_streamed = self._statement(self._select_unlimited(self._tables(limited=False), _ALL))
+        self._next_streamed = self._statement(self._select_unlimited(self._log(limited=False), _LAST))
+
+    def select_whole(self, *, is_first: bool) -> Statement:
+        """Return the query for a batch and its cursor. With `limit` or more changes, it selects only the cursor.
+
+        The first batch contains all existing rows.
+        """
+        return self._first_whole if is_first else self._next_whole
+
+    def select_streamed(self, *, is_first: bool) -> Statement:
+        """Return the query for a batch of any size, without its cursor."""
+        return self._first_streamed if is_first else self._next_streamed
 
     def read(self, rows: Sequence[Row], since: Cursor | None) -> tuple[Cursor, int | None, list[Row]]:
-        """Parse the result of a statement in `self.whole`, and return the cursor, the change count and the change rows.
+        """Parse the result of `select_whole`, and return the cursor, the change count and the change rows.
 
         If an application table's columns have changed since they were looked up, the count is None and the other values
         must be ignored.
@@ -92,23 +98,27 @@ class ChangeQuery:
         return now, number, changed
 
     def is_secured(self, rows: Sequence[Row]) -> bool:
-        """Return whether row-level security may have hidden rows from a statement in `self.whole`."""
-        return bool(rows[0][len(CursorRow._fields)])
+        """Return whether row-level security may have hidden rows from `select_whole`."""
+        is_secured, *_ = rows[0][len(CursorRow._fields) :]
+        return bool(is_secured)
 
     def check(self, rows: Sequence[Row]) -> None:
         """Raise `CompactedError` if an application table was truncated or its change logging was reconfigured."""
-        if self._lost and not self._lost.isdisjoint(row[0] for row in rows):
+        if self._lost and not self._lost.isdisjoint(map(_get_table, rows)):
             raise CompactedError
 
     def changes(self, rows: Sequence[Row]) -> list[Change]:
         entries: list[Entry | None] = [None] * len(rows)
         for watched, columns in zip(self._watched, self._columns, strict=True):
             # If the changed row no longer exists, the query returns NULL in the first column of that row's table.
-            present = [n for n, row in enumerate(rows) if row[0] == watched.logged and row[columns.start] is not None]
+            present = [
+                n for n, row in enumerate(rows) if _get_table(row) == watched.logged and row[columns.start] is not None
+            ]
             loaded = watched.load([rows[n][columns] for n in present], binary=self._binary)
             for n, entry in zip(present, loaded, strict=True):
                 entries[n] = entry
-        return [Change(self._names[row[0]], row[1], row[2], entry) for row, entry in zip(rows, entries, strict=True)]
+        changed = zip(map(_get_change, rows), entries, strict=True)
+        return [Change(self._names[table], key, version, entry) for (table, key, version), entry in changed]
 
     def _statement(self, sql: str) -> Statement:
         statement = Statement(sql)

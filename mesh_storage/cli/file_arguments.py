@@ -20,8 +20,9 @@ def add_file_commands(add: Callable[[str, str], argparse.ArgumentParser], files:
         ),
         save.add_argument("file", nargs="?", metavar="FILE", help="file to write (default: stdout)"),
     )
-    for path in paths if files is not None else ():
-        vars(path)["complete"] = files
+    if files is not None:
+        for path in paths:
+            vars(path)["complete"] = files
     load.add_argument(
         "--mesh",
         metavar="NAME",

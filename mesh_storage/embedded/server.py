@@ -230,8 +230,9 @@ def _prepare(home: Path, version: str) -> dict[str, object]:
         try:
             os.chown(sockets, *account)  # type: ignore[attr-defined,unused-ignore]
         except OSError as error:
+            user, _ = account
             raise ConfigurationError(
-                f"PostgreSQL does not run as root, and root cannot switch to the account {account[0]} here "
+                f"PostgreSQL does not run as root, and root cannot switch to the account {user} here "
                 f"({error.strerror}); run as an ordinary user, or set MESH_STORAGE_URL to the URL of a server"
             ) from error
         for directory in (bin_directory, home, sockets):

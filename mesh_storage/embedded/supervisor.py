@@ -307,7 +307,8 @@ class Supervisor:
     def _launch(self, program: str, *arguments: str | Path, **options: Any) -> subprocess.Popen[Any]:
         """Start a PostgreSQL binary under the server's OS account."""
         if self._account:
-            options |= {"user": self._account[0], "group": self._account[1], "extra_groups": []}
+            user, group = self._account
+            options |= {"user": user, "group": group, "extra_groups": []}
         # The cluster uses no locale. On macOS, looking up a missing or invalid one can start a thread, and PostgreSQL
         # then exits with "postmaster became multithreaded during startup".
         environment = {**os.environ, "LC_ALL": "C"}

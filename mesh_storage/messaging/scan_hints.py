@@ -95,7 +95,8 @@ class LowWaterMarks:
         if begun != BEGINNING:
             mark.last_scan = rows, seconds
             return
-        extra_seconds = seconds - mark.last_scan[1] if rows <= mark.last_scan[0] else 0.0
+        last_rows, last_seconds = mark.last_scan
+        extra_seconds = seconds - last_seconds if rows <= last_rows else 0.0
         max_pause = max(_FROM_THE_BEGINNING_S, 2 * mark.pause)
         mark.pause = min(extra_seconds * _PAUSE, max_pause) if extra_seconds > LONG_S else 0.0
         now = clock.now()

@@ -116,7 +116,7 @@ class ChangeWatcher(ChangeHook):
         self._count += 1
         if state not in self.changes:
             if len(self.changes) >= 2 * _MAX_OBJECTS:
-                unsaved = (item for item in [*self.changes.items()] if originals_of(item[0]))
+                unsaved = ((state, change) for state, change in [*self.changes.items()] if originals_of(state))
                 self.changes = dict(islice(unsaved, _MAX_OBJECTS))
             self.changes[state] = _Change(state.obj(), {})
         self.changes[state].numbers.setdefault(name, self._count)

@@ -131,11 +131,15 @@ class Node(Versioned):
     row_version: Mapped[Version] = mapped_column("version", default=None)
     """The row version. Other models call this attribute `version`."""
     mesh_id: Mapped[str | None] = mapped_column(
-        Text, ForeignKey("mesh.mesh_id", ondelete="CASCADE", onupdate="CASCADE"), default=None, info=ULID
+        Text,
+        ForeignKey("mesh.mesh_id", ondelete="CASCADE", onupdate="CASCADE"),
+        default=None,
+        # Code that is unaware of meshes must not remove a node from its mesh.
+        info=ULID | {"kept_if_unset": True},
     )
     """The ID of the node's mesh, if any. Deleting the mesh also deletes the node."""
     mesh_labels: Mapped[dict[str, str]] = mapped_column(
-        JSONB(none_as_null=True), default=None, server_default=text("'{}'::jsonb")
+        JSONB(none_as_null=True), default=None, server_default=text("'{}'::jsonb"), info={"kept_if_none": True}
     )
     """The labels by which `selector=` finds the node. A subclass that has its own `labels` reads these as
     `mesh_labels`."""
@@ -186,7 +190,8 @@ class Route(Versioned):
     )
     """The ID of the node where the route starts. Deleting that node also deletes the route."""
     target_node_id: Mapped[str] = mapped_column(
-        ForeignKey("nodes.node_id", ondelete="CASCADE", onupdate="CASCADE"), info=ULID
+        ForeignKey("nodes.node_id", ondelete="CASCADE", onupdate="CASCADE"),
+        info=ULID | {"differs_from": "source_node_id"},
     )
     """The ID of the node where the route ends. Deleting that node also deletes the route."""
     bidirectional: Mapped[bool | None] = mapped_column(

@@ -100,11 +100,12 @@ class LabelsAttribute:
             return _rename(cast("Any", mapped)) if isinstance(mapped, InstrumentedAttribute) else mapped
         attributes = vars(node)
         value: Any = getattr(node, LABELS) if STATE in attributes else attributes.get(LABELS)
-        if value is not None and (getattr(value, "node", None) is node or not issubclass(value.__class__, dict)):
+        if value is not None and (getattr(value, "node", None) is node or not isinstance(value, dict)):
             return value
-        labels = TrackedLabels(value or ())
+        stored = cast("Any", value)
+        labels = TrackedLabels(stored or ())
         labels.node = node
-        labels.copied_to = getattr(value, "copied_to", None)
+        labels.copied_to = getattr(stored, "copied_to", None)
         if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
             attributes[LABELS] = labels
         return labels

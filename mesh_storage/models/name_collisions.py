@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
+from typing import Any, cast
 
 from sqlalchemy import Integer, String, Table, Uuid
 
@@ -77,12 +77,9 @@ def check_declared(table: Any, namespace: str | None = None) -> None:
     Raises:
         ConfigurationError: The table is a different table with the same name.
     """
-    if (
-        not issubclass(table.__class__, Table)
-        or table.name not in ORIGINAL_COLUMNS
-        or table.schema not in (None, namespace)
-    ):
+    if not isinstance(table, Table) or table.name not in ORIGINAL_COLUMNS or table.schema not in (None, namespace):
         return
+    table = cast("Any", table)
     original = ORIGINAL_COLUMNS[table.name]
     declared = [column.name for column in table.columns]
     if not declared:

@@ -40,7 +40,8 @@ COLUMN_FILTERS = {
 }
 """The filters that compare a column with a value. Each has its attribute's name, with or without the prefix `mesh_`."""
 
-_STATES = [table_of(NodeState).alias(name) for name in ("by_id", "by_name")]
+_BY_ID = table_of(NodeState).alias("by_id")
+_BY_NAME = table_of(NodeState).alias("by_name")
 _NEVER = sa.literal_column("'-infinity'", sa.DateTime(timezone=True))
 _NAMESAKE = table_of(Node).alias("namesake")
 _HAS_NAMESAKE = (
@@ -56,8 +57,8 @@ _HAS_NAMESAKE = (
 
 def _join_states(rows: Rows, *of_name: sa.ColumnElement[bool], is_distributed: bool) -> Rows:
     matches = operator.eq if is_distributed else seek_expression  # Citus joins copies of the rows, without an index.
-    by_id = rows.outerjoin(_STATES[0], matches(_STATES[0].c.node_id, NODES.columns["id"]))
-    return by_id.outerjoin(_STATES[1], sa.and_(matches(_STATES[1].c.node_id, NODES.columns["name"]), *of_name))
+    by_id = rows.outerjoin(_BY_ID, matches(_BY_ID.c.node_id, NODES.columns["id"]))
+    return by_id.outerjoin(_BY_NAME, sa.and_(matches(_BY_NAME.c.node_id, NODES.columns["name"]), *of_name))
 
 
 @cache
@@ -69,16 +70,16 @@ def _join_unambiguous_states(rows: Rows, *, is_distributed: bool) -> Rows:
 @cache
 def with_states(model: ModelInfo[Any], *, is_distributed: bool) -> Rows:
     """Select each node with the states under its id and its name. The second key is NULL if the name is shared."""
-    key, *columns = _STATES[1].c
+    key, *columns = _BY_NAME.c
     own_key = sa.case((key.is_not(None) & ~_HAS_NAMESAKE, key)).label(internal("name_key"))
     joined = _join_states(model.selected, is_distributed=is_distributed)
-    return joined.add_columns(*_STATES[0].c, own_key, *columns)
+    return joined.add_columns(*_BY_ID.c, own_key, *columns)
 
 
 @cache
 def _match_liveness(*, lost: bool, is_distributed: bool, is_only_filter: bool) -> sa.ColumnElement[bool]:
     """Return the condition that the state which `with_state` yields for a node is, or is not, marked as lost."""
-    by_id, by_name = (state.c for state in _STATES)
+    by_id, by_name = _BY_ID.c, _BY_NAME.c
     is_newer = by_id.node_id.is_(None) | (by_name.updated_at > sa.func.coalesce(by_id.updated_at, _NEVER))
     has_mark = (_is_marked(by_id) | _is_marked(by_name)).is_(True)  # Without one, namesakes make no difference.
     uses_name = has_mark & by_name.node_id.is_not(None) & is_newer & ~_HAS_NAMESAKE
@@ -89,7 +90,7 @@ def _match_liveness(*, lost: bool, is_distributed: bool, is_only_filter: bool) -
         ids = _join_states(sa.select(NODES.columns["id"]), is_distributed=True)
         return NODES.columns["id"].in_(ids.where(matches).correlate(None))
     states: Any = sa.select(sa.true()).subquery()
-    for state, key in zip(_STATES, ("id", "name"), strict=True):
+    for state, key in ((_BY_ID, "id"), (_BY_NAME, "name")):
         states = states.outerjoin(state, state.c.node_id == NODES.columns[key])
     looked_up = sa.select(matches).select_from(states).correlate(NODES.table).scalar_subquery().is_(True)
     if not (lost and is_only_filter):
@@ -147,7 +148,8 @@ def _check_status(status: str | Iterable[str] | None) -> tuple[dict[str, Any], l
 
 def _check_values(given: Mapping[str, Any]) -> dict[str, Any]:
     """Reject unknown filters, and return the validated values of those in `COLUMN_FILTERS`."""
-    for name in given.keys() - _FILTERS:
+    if unknown := given.keys() - _FILTERS:
+        name = min(unknown)
         raise TypeError(f"a node method got an unexpected keyword argument {name!r}; filter by {', '.join(_FILTERS)}")
     return {
         name: validation.text(name, value)
@@ -242,19 +244,17 @@ class NodeListing(Listing[M]):
     def after(self, cursor: str) -> KeysetPosition:
         """Decode a pagination cursor into a sort key. Cursors from earlier releases are also accepted."""
         position = pagination.decode(cursor)
-        kinds = [*map(type, position)]
-        is_marked = position[0] == blake2s(self._order.encode(), digest_size=6).hexdigest()
-        if self._named == "id" and kinds == [str]:
-            return position
-        if self._named == "name" and is_marked and kinds == [str, str]:
-            return position[1], "z" * 11  # This value sorts after every node id.
-        if self._named in ("created", "last_seen") and is_marked and kinds == [str, int, str]:
-            time = (
-                MIN_TIME
-                + validation.integer("after", position[1], 0, (MAX_TIME - MIN_TIME) // _MICROSECOND) * _MICROSECOND
-            )
-            return time.isoformat(), position[2]
-        return super().after(cursor)
+        mark = blake2s(self._order.encode(), digest_size=6).hexdigest()
+        match self._named, position:
+            case "id", (str(),):
+                return position
+            case "name", (found, str(name)) if found == mark:
+                return name, "z" * 11  # This value sorts after every node id.
+            case (("created" | "last_seen"), (found, int(microseconds), str(node_id))) if found == mark:
+                validation.integer("after", microseconds, 0, (MAX_TIME - MIN_TIME) // _MICROSECOND)
+                return (MIN_TIME + microseconds * _MICROSECOND).isoformat(), node_id
+            case _:
+                return super().after(cursor)
 
     def _accepted_marks(self, place: KeysetPosition) -> list[str]:
         """Return the checksums that a valid cursor may have.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.tables import labels, validation
@@ -37,8 +37,9 @@ def parse_selector(selector: object) -> list[Requirement]:
     """
     if isinstance(selector, str):
         requirements = _Parser(validation.text("selector", selector, _MAX_LENGTH, empty=True)).parse()
-    elif issubclass(selector.__class__, Mapping):
-        requirements = [_convert_item(key, value) for key, value in labels.check_keys("selector", selector).items()]
+    elif isinstance(selector, Mapping):
+        by_key = labels.check_keys("selector", cast("object", selector))
+        requirements = [_convert_item(key, value) for key, value in by_key.items()]
     else:
         raise InvalidInputError(f"selector must be a str or a mapping, not {type(selector).__name__}", field="selector")
     value_count = sum(len(requirement.values or ()) for requirement in requirements)
@@ -65,10 +66,10 @@ class _Parser:
         self._token = next(self._tokens)
 
     def parse(self) -> list[Requirement]:
-        requirements = [self._read_requirement()] if self._token[0] else []
+        requirements = [self._read_requirement()] if self._token.group() else []
         while self._accept(","):
             requirements.append(self._read_requirement())
-        if self._token[0]:
+        if self._token.group():
             raise self._build_error("',' or the end; put a value with spaces or punctuation in double quotes")
         return requirements
 
@@ -80,12 +81,12 @@ class _Parser:
             return Requirement(key, (self._read_value(),), is_negated=operator == "!=")
         if operator := self._accept("in", "notin"):
             return Requirement(key, self._read_values(), is_negated=operator == "notin")
-        if self._token[0] not in ("", ","):
+        if self._token.group() not in ("", ","):
             raise self._build_error("'=', '==', '!=', 'in', 'notin', ',' or the end")
         return Requirement(key, None)
 
     def _read_key(self) -> str:
-        if not labels.KEY.fullmatch(self._token[0]):
+        if not labels.KEY.fullmatch(self._token.group()):
             raise self._build_error(f"a key of {labels.KEY_RULE}")
         return self._advance()
 
@@ -100,7 +101,7 @@ class _Parser:
         return tuple(sorted(values))
 
     def _read_value(self) -> str:
-        token = self._token[0]
+        token = self._token.group()
         if token in ("", ",", ")"):
             return ""
         try:
@@ -113,10 +114,10 @@ class _Parser:
         return value
 
     def _accept(self, *choices: str) -> str | None:
-        return self._advance() if self._token[0] in choices else None
+        return self._advance() if self._token.group() in choices else None
 
     def _advance(self) -> str:
-        token = self._token[0]
+        token = self._token.group()
         self._token = next(self._tokens)
         return token
 

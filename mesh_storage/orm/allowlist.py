@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import chain, filterfalse
+from types import NoneType
 from typing import Any, cast
 
 import sqlalchemy as sa
@@ -53,10 +54,9 @@ def _model_features(model: ModelInfo[Any]) -> Iterator[tuple[str, Sequence[str]]
             yield f"column_property {name}", (READS,)
     # Unmapped columns in a library table are allowed. Such columns were added by a subclass, and must be nullable or
     # have a server default.
-    for column in (
-        set(model.table.columns).difference(model.columns.values()) if model.ties[0] not in LIBRARY_OBJECTS else ()
-    ):
-        yield f"unmapped column {column.name}", (WRITES,)
+    if model.ties[0] not in LIBRARY_OBJECTS:
+        unmapped = set(model.table.columns).difference(model.columns.values())
+        yield from ((f"unmapped column {column.name}", (WRITES,)) for column in unmapped)
     if mapper.version_id_col is not None and mapper.version_id_generator and not model.counts_versions:
         yield "custom version generator", (WRITES,)
     try:
@@ -101,11 +101,8 @@ def allows_load(load: Iterable[Any]) -> bool:
 
     Loader options, complex relationships and related models that need a Session are not supported.
     """
-    return all(
-        issubclass(item.__class__, RelationshipProperty)
-        and _is_plain(item)
-        and not any(allowlist_of(model_of(item.mapper.class_)).by_call[READS])
-        for item in load
+    return all(isinstance(item, RelationshipProperty) for item in load) and all(
+        _is_plain(item) and not any(allowlist_of(model_of(item.mapper.class_)).by_call[READS]) for item in load
     )
 
 
@@ -117,7 +114,7 @@ def _is_plain(relationship: RelationshipProperty[Any]) -> bool:
     joins = (join for join in (relationship.primaryjoin, relationship.secondaryjoin) if join is not None)
     return (
         not relationship.entity.is_aliased_class
-        and (secondary is None or issubclass(secondary.__class__, sa.Table))
+        and isinstance(relationship.secondary, (sa.Table, NoneType))
         and all(_is_row_local(join, target, relationship.parent.local_table, secondary) for join in joins)
         and all(_is_row_local(term, target) for term in relationship.order_by or ())
     )

@@ -43,14 +43,14 @@ def _find_other_defaults(kind: type) -> dict[str, object]:
 def has_fast_type(kind: sa.types.TypeEngine[Any]) -> bool:
     """Return whether a type is a supported built-in type, or a simple `TypeDecorator` of such a type."""
     actual: Any = kind.dialect_impl(dialect())
-    options: dict[str, object] = actual.__dict__
+    options: dict[str, Any] = actual.__dict__
     classes = [base for base in type(actual).__mro__ if base not in sa.TypeDecorator.__mro__]
-    if issubclass(type(actual), sa.TypeDecorator):
+    if isinstance(actual, sa.TypeDecorator):
         return all(_TYPE_HOOKS.isdisjoint(vars(base)) for base in classes) and has_fast_type(actual.impl_instance)
     if not type(actual).__module__.startswith("sqlalchemy."):
         return False
     if any(options.get(name, usual) != usual for name, usual in _find_other_defaults(actual.__class__).items()):
         return False
-    if issubclass(type(actual), (sa.ARRAY, pg.DOMAIN)):
-        return has_fast_type(getattr(actual, "item_type", None) or actual.data_type)
+    if isinstance(actual, (sa.ARRAY, pg.DOMAIN)):
+        return has_fast_type(options.get("item_type") or options["data_type"])
     return isinstance(actual, _TYPES)

@@ -22,7 +22,6 @@ from mesh_storage.postgres.statement import Row
 from mesh_storage.tables import validation
 from mesh_storage.tables.sql import values_of
 
-_ROUTE_ENDS = ("source_node_id", "target_node_id")
 MIN_BATCH_SIZE = 1000
 """Minimum number of objects in a batch.
 
@@ -56,8 +55,9 @@ class UniformBatch:
             attributes.keys() == names and None not in attributes.values() for attributes in attribute_dicts
         ):
             return None
-        if "target_node_id" in names and any(map(eq, *(values_of(end, attribute_dicts) for end in _ROUTE_ENDS))):
-            return None  # Fall back to row-by-row validation, whose error names the invalid route.
+        for name, other in columns.differing:
+            if any(map(eq, values_of(name, attribute_dicts), values_of(other, attribute_dicts))):
+                return None  # Fall back to row-by-row validation, whose error names the invalid object.
         return cls(model, columns, attribute_dicts)
 
     def sent(self, attribute_dicts: list[dict[str, Any]], part: slice) -> list[Sent]:

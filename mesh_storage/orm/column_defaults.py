@@ -49,7 +49,7 @@ class Columns:
         self._model = model
         mapper = model.mapper
         columns = model.columns
-        if not issubclass(type(mapper.local_table), (sa.Table, sa.Join)):
+        if not isinstance(mapper.local_table, (sa.Table, sa.Join)):
             raise InvalidInputError(
                 f"{model.name} is mapped to a query and has no table to write to; use the repository of a subclass",
                 field="model",
@@ -89,6 +89,11 @@ class Columns:
         """The attributes that are set automatically on every write, regardless of the object's value."""
         self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
         """The attributes that are written when a row is inserted, but that `update` and `put` do not overwrite."""
+        self.kept_if_unset = self.ours & named(lambda column: column.info.get("kept_if_unset"))
+        """The attributes that `update` leaves alone if the object has no value for them."""
+        self.kept_if_none = self.ours & named(lambda column: column.info.get("kept_if_none"))
+        self.differing = [(name, other) for name in self.ours if (other := columns[name].info.get("differs_from"))]
+        """The pairs of attributes whose values must not be equal."""
         by_server = named(
             lambda column: column.server_default is not None or column is model.table.autoincrement_column
         )

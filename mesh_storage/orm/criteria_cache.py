@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterable
 from enum import Enum
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, cast
 
 import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
@@ -126,7 +126,8 @@ class Query:
     @cached_property
     def _fixed(self) -> Parameters:
         required = {name: None for parameter, name in self._compiled.bind_names.items() if parameter.required}
-        return self._bound(required, None)[1]
+        _, parameters = self._bound(required, None)
+        return parameters
 
     def _bound(self, parameters: Parameters, form: Any) -> Bound:
         statement = self.statement
@@ -168,9 +169,7 @@ class Expressions:
     def __init__(self, criteria: Iterable[Any], order_by: Any = None, order_field: str = "order_by") -> None:
         """Validate the expressions. `order_field` is the argument name to report in errors about `order_by`."""
         self._order_field = order_field
-        order: Any = (
-            order_by if issubclass(order_by.__class__, (tuple, list)) else () if order_by is None else (order_by,)
-        )
+        order = [] if order_by is None else list_terms(order_by)
         self.order = [_element(order_field, term, "Node.name.desc()") for term in order]
         self.criteria = [_element("criteria", criterion, "Node.port == 8443") for criterion in criteria]
         self.form = cache_key([*self.order, *self.criteria])
@@ -254,7 +253,8 @@ def _check_bound(parameter: sa.BindParameter[Any]) -> None:
 def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
     value = parameter.effective_value
     kind = parameter.type
-    if issubclass(value.__class__, (list, tuple, dict)):
+    if isinstance(value, (list, tuple, dict)):
+        value = cast("Any", value)
         check_nested_size([value], "criteria")
     if isinstance(kind, sa.DateTime) and kind.timezone and hasattr(value, "tzinfo"):
         validation.time("criteria", value)
@@ -262,17 +262,24 @@ def _check_parameter(parameter: sa.BindParameter[Any]) -> None:
         sendable("criteria", value)
 
 
+def list_terms(order_by: object) -> list[Any]:
+    """Return the terms of a sort order, which may be a single term."""
+    return [*cast("Iterable[object]", order_by)] if isinstance(order_by, (tuple, list)) else [order_by]
+
+
 def _has_enum_member(parameter: Any) -> bool:
     """Return whether a parameter contains an enum member that psycopg would send by name instead of by value."""
-    members = parameter.value if issubclass(parameter.value.__class__, list) else [parameter.value]
+    value: object = parameter.value
+    members = cast("list[object]", value) if isinstance(value, list) else [value]
     kind = getattr(parameter.type, "item_type", parameter.type)
     return not isinstance(kind, (sa.TypeDecorator, sa.Enum)) and any(isinstance(member, Enum) for member in members)
 
 
 def _with_enum_values(element: Any) -> Any:
-    if not issubclass(element.__class__, sa.BindParameter) or not _has_enum_member(element):
+    if not isinstance(element, sa.BindParameter) or not _has_enum_member(element):
         return None
-    return sa.bindparam(None, sendable("criteria", element.value), type_=element.type, expanding=element.expanding)
+    given = cast("Any", element)
+    return sa.bindparam(None, sendable("criteria", given.value), type_=given.type, expanding=given.expanding)
 
 
 def with_arrays(expression: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.orm import QueryableAttribute, RelationshipProperty, aliased
@@ -32,8 +32,8 @@ def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:
     Raises:
         InvalidInputError: An item is neither a loader option nor a loadable relationship of the model.
     """
-    is_single = hasattr(load, "property") or issubclass(load.__class__, ExecutableOption)
-    given = validation.many("load", [load] if is_single else load)
+    is_single = hasattr(load, "property") or isinstance(load, ExecutableOption)
+    given: list[Any] = validation.many("load", cast("Any", [load] if is_single else load))
     loadable = [
         relationship
         for relationship in model.mapper.relationships
@@ -63,7 +63,7 @@ def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:
 
 def find_relationship(item: Any) -> RelationshipProperty[Any] | None:
     """Return the relationship that an item of `load` names, or None if it is something else."""
-    named: Any = getattr(item, "property", None) if issubclass(item.__class__, QueryableAttribute) else item
+    named: Any = getattr(cast("object", item), "property", None) if isinstance(item, QueryableAttribute) else item
     return named if isinstance(named, RelationshipProperty) else None  # pyright: ignore[reportUnknownVariableType]
 
 
@@ -91,8 +91,8 @@ class Related:
         key = attrgetter(*self._target.keys)
         known: dict[Any, Any] = {}
         by_number = defaultdict[int, dict[Any, Any]](dict)
-        for row, related in zip(rows, self._target.load(rows), strict=True):
-            by_number[row[-1]].setdefault(key(related), known.setdefault(key(related), related))
+        for (*_, number), related in zip(rows, self._target.load(rows), strict=True):
+            by_number[number].setdefault(key(related), known.setdefault(key(related), related))
         for number, entity in enumerate(entities):
             children = list(by_number[number].values())
             set_committed_value(

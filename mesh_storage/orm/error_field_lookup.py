@@ -44,11 +44,12 @@ def with_field(
         return contains_text, not words.isdisjoint(columns[name].type_words), text in sent[name]
 
     ranked = sorted(((evidence(name), name) for name in columns if sent[name] and columns[name].is_cast), reverse=True)
-    if not ranked or not any(ranked[0][0]):
+    if not ranked:
         return None
-    best, name = ranked[0]
-    # Several columns match the type named in the error, so the rejected attribute cannot be identified.
-    if not best[0] and len(ranked) > 1 and ranked[1][0] == best:
+    (best, name), *others = ranked
+    contains_text, _, _ = best
+    # If several columns match the type named in the error, the rejected attribute cannot be identified.
+    if not any(best) or (not contains_text and any(found == best for found, _ in others)):
         return None
     values = columns[name]
     return InvalidInputError(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2s
-from typing import Any, Generic, NamedTuple, TypeAlias
+from typing import Any, Generic, NamedTuple, TypeAlias, cast
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import HSTORE, JSONB
@@ -23,7 +23,7 @@ from mesh_storage.adapters.sqlalchemy import cache_key
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
 from mesh_storage.orm.column_codecs import stored_type
-from mesh_storage.orm.criteria_cache import SORT_MODIFIERS, Bound, Expressions, Query, Rows, with_arrays
+from mesh_storage.orm.criteria_cache import SORT_MODIFIERS, Bound, Expressions, Query, Rows, list_terms, with_arrays
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo
 from mesh_storage.orm.sql_aliases import internal
 from mesh_storage.postgres.statement import IDENTITIES, Plan, Row
@@ -88,23 +88,23 @@ class _Key(NamedTuple):
 
 def _key(element: Any) -> _Key:
     modifiers: list[Any] = []
-    while getattr(element, "modifier", None) in SORT_MODIFIERS or issubclass(element.__class__, sa.Label):
-        modifiers.append(getattr(element, "modifier", None))
-        element = element.element
+    while getattr(element, "modifier", None) in SORT_MODIFIERS or isinstance(element, sa.Label):
+        wrapper = cast("Any", element)
+        modifiers.append(getattr(wrapper, "modifier", None))
+        element = wrapper.element
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
 
 
 def _resolve_names(model: ModelInfo[Any], order_by: Any) -> list[Any]:
     """Return the terms of a sort order, with attributes in place of their names."""
-    terms = order_by if issubclass(order_by.__class__, (tuple, list)) else (order_by,)
-    return [_resolve_name(model, term) for term in terms]
+    return [_resolve_name(model, term) for term in list_terms(order_by)]
 
 
 def _resolve_name(model: ModelInfo[Any], term: Any) -> Any:
     if isinstance(term, str):
         return _find_attribute(model, term)
-    if not issubclass(term.__class__, sa.UnaryExpression) or term.modifier not in SORT_MODIFIERS:
-        return term
+    if not isinstance(term, sa.UnaryExpression) or term.modifier not in SORT_MODIFIERS:
+        return cast("object", term)
     inner: Any = term.element
     name = getattr(inner, "element", None)
     # In `desc("version")`, SQLAlchemy would take the name for that of a column, which may belong to another attribute.
@@ -114,7 +114,7 @@ def _resolve_name(model: ModelInfo[Any], term: Any) -> Any:
     else:
         resolved = _resolve_name(model, inner)
     modify: Any = term.modifier
-    return term if resolved is inner else modify(resolved)
+    return cast("object", term) if resolved is inner else modify(resolved)
 
 
 def _find_attribute(model: ModelInfo[Any], name: str) -> Any:
@@ -356,8 +356,9 @@ class Listing(Generic[M]):
         """
         keys = self._keys()
         form = self._expressions.form and cache_key(self._expressions.order)
-        for key in keys[: len(self._expressions.order)] if self._is_paged else ():
-            _check_continuable(key.element)
+        if self._is_paged:
+            for key in keys[: len(self._expressions.order)]:
+                _check_continuable(key.element)
         self._expressions.conditions(self._selected if self.model.mapper.polymorphic_on is None else self._entities())
         description = repr([(str(key.element), key.descending, key.nulls_first) for key in keys])
         return len(keys), description, len(form.bindparams) if form else 0, {}

@@ -69,9 +69,8 @@ class BatchLookup:
         if len(rows) == _MAX_ROWS:
             return [None] * count
         found: list[Row | None] = [()] * count
-        for row in rows:
-            index = row[-1] - 1
-            found[index] = row[:-1] if found[index] == () else None
+        for *columns, number in rows:
+            found[number - 1] = tuple(columns) if found[number - 1] == () else None
         return found
 
 
@@ -113,7 +112,7 @@ def match_unique(model: ModelInfo[Any], criterion: Any) -> tuple[UniqueColumn, A
     if criterion.__class__ is not sa.BinaryExpression or criterion.operator is not operators.eq:
         return None
     left, right = criterion.left, criterion.right
-    if right.__class__ is not sa.BindParameter or not issubclass(left.__class__, sa.Column):
+    if right.__class__ is not sa.BindParameter or not isinstance(left, sa.Column):
         return None
     column = _find_unique_column(model, left.name) if left.table is model.table else None
     if column is None or (sent := column.encode(right)) is None:

@@ -58,8 +58,8 @@ class ModelInfo(Generic[M]):
         REGISTRIES.add(mapper.registry)
         protect_equal_children(mapper)
         self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
-        self.has_one_table = mapper.persist_selectable is self.table and issubclass(type(self.table), sa.Table)
-        self.can_lock = issubclass(type(mapper.selectable), (sa.Table, sa.Join))
+        self.has_one_table = mapper.persist_selectable is self.table and isinstance(self.table, sa.Table)
+        self.can_lock = isinstance(mapper.selectable, (sa.Table, sa.Join))
         """False if the class is selected from a subquery, such as the UNION used for concrete inheritance."""
         mapped: dict[str, Any] = {attribute.key: attribute.columns[0] for attribute in mapper.column_attrs}
         self.columns: dict[str, sa.Column[Any]] = {
@@ -205,7 +205,9 @@ class ModelInfo(Generic[M]):
 
     def whole_key(self, key: Any, more: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return a primary key as a tuple. A composite key may be passed as separate arguments or as one tuple."""
-        return key if not more and len(self.keys) > 1 and issubclass(key.__class__, tuple) else (key, *more)
+        if not more and len(self.keys) > 1 and isinstance(key, tuple):
+            return cast("tuple[object, ...]", key)
+        return (key, *more)
 
     def key_of(self, entity: M) -> tuple[Any, ...]:
         """Return the primary key of an object's row, even if the object is expired.

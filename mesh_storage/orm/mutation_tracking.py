@@ -44,8 +44,7 @@ def changed(entity: object, names: Sequence[str]) -> list[str]:
     If the object has no recorded fingerprints, as with a copy, every attribute that is not None counts as mutated.
     """
     values = vars(entity)
-    known = _STORED.get(id(entity))
-    stored: Mapping[str, bytes] = known[1] if known else {}
+    _, stored = _STORED.get(id(entity)) or (None, dict[str, bytes]())
     return [name for name in names if values.get(name) is not None and differs(values[name], stored.get(name))]
 
 

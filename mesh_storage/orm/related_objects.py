@@ -52,7 +52,9 @@ def find_nested_changes(attribute_dicts: Iterable[dict[str, Any]]) -> list[Any]:
     while pending:
         attributes, way_back = pending.pop()
         state = attributes.get(STATE)
-        for relationship in () if state is None else state.mapper.relationships:
+        if state is None:
+            continue
+        for relationship in state.mapper.relationships:
             if relationship.key == way_back or relationship.viewonly or not relationship.cascade.save_update:
                 continue
             members = list_related(attributes, relationship)

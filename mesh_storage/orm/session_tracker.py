@@ -138,7 +138,7 @@ class SessionTracker:
         classes = self._identity_classes(statement)
         may_write = statement.may_write
         stored = self._session.identity_map.keys()
-        keys = (key[1] for key in stored if key[0] in classes and (not may_write or may_write(parameters, key[1])))
+        keys = (key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key)))
         return self._with_identities(statement, list(keys))
 
     def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
@@ -150,7 +150,7 @@ class SessionTracker:
     def _identity_classes(self, statement: Statement) -> set[type]:
         """Return the classes under which the session's identity map stores objects from a statement's tables."""
         mappers = (known for known in self._mappers if any(table.name in statement.tables for table in known.tables))
-        return {mapper.identity_key_from_primary_key(())[0] for mapper in mappers}
+        return {model for model, _, _ in (mapper.identity_key_from_primary_key(()) for mapper in mappers)}
 
     def read_again(self, entities: Collection[Any]) -> None:
         """Reload the objects' columns, and expunge objects whose rows have been deleted."""

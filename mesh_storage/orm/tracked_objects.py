@@ -200,9 +200,12 @@ class TrackedObjects:
         for state in map(instance_state, entities):
             attributes = state.dict
             values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
-            for relationship in () if self._has_flushed else state.mapper.relationships:
-                if (name := relationship.key) in attributes:
-                    values[name] = list_related(attributes, relationship) if relationship.uselist else attributes[name]
+            if not self._has_flushed:
+                for relationship in state.mapper.relationships:
+                    if (name := relationship.key) in attributes:
+                        values[name] = (
+                            list_related(attributes, relationship) if relationship.uselist else attributes[name]
+                        )
             values |= {name: value for name, value in originals_of(state).items() if name in values}
             known = {name: value for name, value in values.items() if not isinstance(value, LoaderCallableStatus)}
             self._before_rollback.setdefault(state, {}).update(known)
@@ -212,9 +215,10 @@ class TrackedObjects:
         saved = [(state.obj(), state, values) for state, values in [*(self._before_rollback or {}).items()]]
         for is_relationship in (False, True):  # A dict or a set reads the columns of its members.
             for entity, state, values in saved:
-                for name in values.keys() - state.dict.keys() if entity is not None and state.detached else ():
-                    if (name in state.mapper.relationships) is is_relationship:
-                        set_committed_value(entity, name, values[name])
+                if entity is not None and state.detached:
+                    for name in values.keys() - state.dict.keys():
+                        if (name in state.mapper.relationships) is is_relationship:
+                            set_committed_value(entity, name, values[name])
         self._before_rollback = None
 
 

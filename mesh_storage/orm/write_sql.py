@@ -129,7 +129,8 @@ class WriteStatements:
                     returned=model.identities,
                     plan=Plan.ONE_ROW,
                 )
-            return self._query(self._build_update(self._input(names, many=False)[1]).where(condition), many=False)
+            _, assigned = self._input(names, many=False)
+            return self._query(self._build_update(assigned).where(condition), many=False)
 
         parameters = self._parameters(names, [values], many=False) | model.key(key)
         if version is not None:
@@ -146,7 +147,8 @@ class WriteStatements:
 
         def make() -> Query:
             conditions = given.conditions(model.selected)
-            assigned = self._set_by.renewed.in_sql | self._input(names, many=False)[1]
+            _, sent = self._input(names, many=False)
+            assigned = self._set_by.renewed.in_sql | sent
             assigned |= dict(zip(expressions, map(with_arrays, given.order), strict=True))
             columns = {model.columns[name]: value for name, value in assigned.items()}
             # Set each column that has an `onupdate` to itself. SQLAlchemy would otherwise apply the `onupdate` of

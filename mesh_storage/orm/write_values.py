@@ -16,11 +16,9 @@ from typing import Any, Generic, TypeAlias, TypeVar
 import sqlalchemy as sa
 from sqlalchemy.orm import InstanceState, make_transient
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
-from sqlalchemy.sql import visitors
 
 from mesh_storage.adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models import Node
 from mesh_storage.models.base import Base, Versioned, is_new
 from mesh_storage.models.hidden_attributes import StandIn
 from mesh_storage.models.inspection import LABELS, unlisted, version_name
@@ -34,7 +32,6 @@ from mesh_storage.orm.related_objects import changed_relationships
 from mesh_storage.orm.write_sql import Sent, WriteStatements
 from mesh_storage.postgres.types.value_size import check_nested_size
 from mesh_storage.tables import validation
-from mesh_storage.tables.labels import check_labels
 from mesh_storage.tables.sql import attributes_of, values_of
 
 T = TypeVar("T")
@@ -47,17 +44,6 @@ After a write, the object keeps these original values instead of the values that
 
 class DefaultNeedsSessionError(Exception):
     """A model's Python default returned a value that only a Session can convert to the column's type."""
-
-
-def check_changed_labels(entities: Iterable[object]) -> None:
-    """Validate the node labels that a session is about to write."""
-    for entity in entities:
-        if isinstance(entity, Node):
-            state = sa.inspect(entity)
-            labels = state.dict.get(LABELS)
-            is_written = not state.has_identity or LABELS in originals_of(state)
-            if is_written and labels is not None and not is_sql(labels.__class__):
-                check_labels(f"{type(entity).__name__}.labels", labels)
 
 
 def expect_assigned_versions(entities: Iterable[Any]) -> None:
@@ -74,16 +60,6 @@ def expect_assigned_versions(entities: Iterable[Any]) -> None:
             continue
         set_committed_value(entity, name, validation.integer(f"{type(entity).__name__}.{name}", assigned, 0, 2**63 - 1))
         setattr(entity, name, entity.__mapper__.version_id_col)  # This causes an UPDATE even if nothing else changed.
-
-
-def check_bulk_labels(entity: Any, rows: Iterable[Mapping[str, Any]], statement: Any = None) -> None:
-    """Reject `labels` in the rows of a session's bulk write, because SQLAlchemy ignores keys that are not mapped."""
-    model = sa.inspect(entity).class_
-    if not has_library_labels(model) or not any("labels" in row for row in rows):
-        return
-    if not any(isinstance(part, sa.BindParameter) and part.key == "labels" for part in visitors.iterate(statement)):
-        field = f"{model.__name__}.labels"
-        raise InvalidInputError(f"{field} is named {LABELS} in the rows of a bulk write; rename the key", field=field)
 
 
 class WritePreparer(Generic[M]):
@@ -119,11 +95,12 @@ class WritePreparer(Generic[M]):
 
     def track_stored_nulls(self, entities: Iterable[Any]) -> None:
         """Create the lazy instance state of objects that were read with a NULL, so that `put` keeps the NULL."""
-        for entity in filterfalse(is_new, entities) if self._defaulted_nulls else ():
-            attributes: dict[str, Any] = entity.__dict__
-            for name in self._defaulted_nulls:
-                if attributes.get(name) is None:
-                    self._state(entity)
+        if self._defaulted_nulls:
+            for entity in filterfalse(is_new, entities):
+                attributes: dict[str, Any] = entity.__dict__
+                for name in self._defaulted_nulls:
+                    if attributes.get(name) is None:
+                        self._state(entity)
 
     def unset_omitted(self, entities: list[M]) -> list[tuple[dict[str, Any], str]]:
         """Remove each None that SQLModel's constructor has put in a column with a default, and return where it was."""
@@ -134,11 +111,12 @@ class WritePreparer(Generic[M]):
             state = instance_state(entity)
             attributes = state.dict
             passed: set[str] = getattr(entity, "model_fields_set", set[str]())
-            for name in () if state.has_identity else (self.columns.filled_in & attributes.keys()) - passed:
-                if attributes[name] is None:
-                    del attributes[name]
-                    originals_of(state).pop(name, None)
-                    omitted.append((attributes, name))
+            if not state.has_identity:
+                for name in (self.columns.filled_in & attributes.keys()) - passed:
+                    if attributes[name] is None:
+                        del attributes[name]
+                        originals_of(state).pop(name, None)
+                        omitted.append((attributes, name))
         return omitted
 
     def check_assigned(self, entity: M) -> dict[str, Any]:
@@ -201,7 +179,9 @@ class WritePreparer(Generic[M]):
 
     def reject_related(self, attribute_dicts: list[dict[str, Any]]) -> None:
         """Reject a mesh, node or route whose relationship was set without its foreign key."""
-        for attributes in attribute_dicts if self.columns.ours else ():
+        if not self.columns.ours:
+            return
+        for attributes in attribute_dicts:
             for name in changed_relationships(attributes):
                 state = attributes[STATE]
                 related = self._model.mapper.relationships[name]
@@ -334,10 +314,8 @@ class WritePreparer(Generic[M]):
             raise InvalidInputError(
                 f"{field} was changed, but update uses it to find the row; use uow.session", field=field
             )
-        # Skip `mesh_id` if it was never set, so that code unaware of meshes does not remove a node from its mesh.
-        skipped = model.unlisted | columns.overwritten | {"mesh_id"} - attributes.keys()
-        if attributes.get(LABELS) is None:
-            skipped |= {LABELS}
+        skipped = model.unlisted | columns.overwritten | (columns.kept_if_unset - attributes.keys())
+        skipped |= {name for name in columns.kept_if_none if attributes.get(name) is None}
         if state.has_identity:  # An attribute that is expired or was never loaded cannot have been changed.
             skipped |= columns.ours - attributes.keys() - originals_of(state).keys()
         ours = columns.ours - skipped
@@ -460,11 +438,10 @@ class WritePreparer(Generic[M]):
         send = self._send
         nulls = self._sent_as_null
         sent = {name: None if value is None and name in nulls else send[name](value) for name, value in values.items()}
-        if "source_node_id" in sent and sent["source_node_id"] == sent.get("target_node_id") and self.columns.ours:
-            field = f"{self._model.name}.target_node_id"
-            raise InvalidInputError(
-                f"{field} must not be the same as source_node_id ({sent['source_node_id']!r})", field=field
-            )
+        for name, other in self.columns.differing:
+            if other in sent and sent[other] == sent.get(name):
+                field = f"{self._model.name}.{name}"
+                raise InvalidInputError(f"{field} must not be the same as {other} ({sent[other]!r})", field=field)
         return sent
 
     def _as_stored(self, attributes: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:

@@ -187,6 +187,11 @@ class Statement:
         return f"%({name})s::{kind}"
 
 
+def index_by_key(rows: Sequence[Row]) -> dict[Any, Row]:
+    """Return the rows by their first column."""
+    return dict(zip(map(itemgetter(0), rows), rows, strict=True))
+
+
 def check_parameter_count(count: int) -> None:
     """Reject a statement with too many parameters, which libpq would report as a connection failure."""
     if count > MAX_PARAMETERS:

@@ -118,7 +118,8 @@ def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
         value = attributes.get("entry")
         return attributes.get("term"), attributes.get("index"), attributes.get("data") if value is None else value
     if isinstance(entry, (tuple, list)) and len(entry) == 3:  # noqa: PLR2004 - term, index, entry (JSON gives lists)
-        return entry[0], entry[1], entry[2]
+        term, index, value = entry
+        return term, index, value
     raise InvalidInputError(
         f"each entry must be a LogEntry or (term, index, entry), not {_form(entry)}", field="entries"
     )

@@ -110,9 +110,10 @@ def repair_server(server: Server) -> tuple[str, ...]:
                 runner.retry_while_locked(functools.partial(indexes.rebuild, connection, name))
                 broken += (f"index {name}",)
             is_distributed = value(connection, f"SELECT {library_triggers.DISTRIBUTED}")
-            for receiver, key in rows(connection, stuck_keys.STUCK) if is_distributed else ():
-                runner.retry_while_locked(functools.partial(stuck_keys.free, connection, receiver, key))
-                broken += (f"ordering key {key!r} of {receiver!r}",)
+            if is_distributed:
+                for receiver, key in rows(connection, stuck_keys.STUCK):
+                    runner.retry_while_locked(functools.partial(stuck_keys.free, connection, receiver, key))
+                    broken += (f"ordering key {key!r} of {receiver!r}",)
         except psycopg.errors.InsufficientPrivilege as error:
             raise ConfigurationError(
                 "only the owner of the tables and their sequences may repair them: connect as that role"

@@ -26,7 +26,7 @@ def rows(connection: Connection, query: str, /, *parameters: object, **named: ob
 
 
 def column(connection: Connection, query: str, /, *parameters: object, **named: object) -> list[Any]:
-    return [row[0] for row in rows(connection, query, *parameters, **named)]
+    return [first for first, *_ in rows(connection, query, *parameters, **named)]
 
 
 def value(connection: Connection, query: str, /, *parameters: object, **named: object) -> Any:

@@ -50,5 +50,6 @@ def _find_receiver(arguments: Mapping[str, Any]) -> object:
         return subject.receiver
     if isinstance(subject, str):
         with suppress(InvalidInputError):  # The repository method rejects the receipt.
-            return receipts.decode(subject)[0]
+            receiver, _, _ = receipts.decode(subject)
+            return receiver
     return arguments.get("receiver", arguments.get("to_node"))

@@ -93,7 +93,7 @@ class DirectLayout:
         if not has_guard:
             raise ConfigurationError("mesh_guard_shards cannot be called; run mesh-storage repair, or grant EXECUTE")
         self.shard_map = shard_map
-        self.addresses: dict[int, WorkerAddress] = {row[0]: WorkerAddress(*row[1:]) for row in workers}
+        self.addresses: dict[int, WorkerAddress] = {worker: WorkerAddress(*address) for worker, *address in workers}
         self.identity: str = identity
         """The text that `mesh_session_identity` must return on a worker."""
         self._groups: dict[int, _ShardGroup] = {}

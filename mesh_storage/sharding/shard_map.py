@@ -52,8 +52,8 @@ class Placement:
     """The shards of one group of colocated tables. A table that is not distributed yet counts as one shard."""
 
     def __init__(self, rows: list[Row]) -> None:
-        self._starts: list[int] = [row[1] for row in rows[1:]]
-        self.shards = [Shard(*row[2:]) for row in rows] or [Shard(0, 0)]
+        self._starts: list[int] = [start for start, _, _ in rows[1:]]
+        self.shards = [Shard(shard_id, worker) for _, shard_id, worker in rows] or [Shard(0, 0)]
         self.workers = frozenset(shard.worker for shard in self.shards)
 
     def find(self, name: str) -> Shard:
@@ -73,9 +73,9 @@ class ShardMap:
     """The shards of a distributed database at one time."""
 
     def __init__(self, rows: list[Row], *, has_functions: bool, has_numbers: bool) -> None:
-        self.receivers = Placement([row for row in rows if not row[0]])
+        self.receivers = Placement([tuple(shard) for is_of_nodes, *shard in rows if not is_of_nodes])
         """The placement of messages, deliveries and ordering groups."""
-        self.nodes = Placement([row for row in rows if row[0]])
+        self.nodes = Placement([tuple(shard) for is_of_nodes, *shard in rows if is_of_nodes])
         """The placement of node states."""
         self.has_functions = has_functions
         self.has_numbers = has_numbers

@@ -75,8 +75,9 @@ def check_session(connection: psycopg.Connection[Any], server: Server) -> None:
     with suppress(psycopg.OperationalError), engine.connect(server.connect) as other:
         # In session mode, the pooler may have no server connection left for this second client.
         other.response_timeout = _PROBE_TIMEOUT_S
-        backends = [client.execute("SELECT pg_backend_pid()").fetchone() for client in (connection, other, connection)]
-        if backends[0] == backends[1] or backends[0] != backends[2]:
+        clients = (connection, other, connection)
+        first, of_other, again = (client.execute("SELECT pg_backend_pid()").fetchone() for client in clients)
+        if first == of_other or first != again:
             raise ConfigurationError(
                 "a pooler assigns a session per transaction and ignores connection options, so session timeouts and "
                 "locks have no effect: set transaction_pooling to true, or point the URL directly at the server"

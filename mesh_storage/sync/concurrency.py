@@ -92,8 +92,9 @@ def join_owned(_owner: object) -> None:
 def join_all(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
     """Wait for all futures, and raise the first error unless the caller was interrupted."""
     _wait_for_all(started, None)
-    for future in () if is_interrupted else started:
-        future.result()
+    if not is_interrupted:
+        for future in started:
+            future.result()
 
 
 def result_within(future: Future[T], seconds: float | None) -> T:

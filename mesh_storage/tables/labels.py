@@ -50,9 +50,9 @@ def check_keys(field: str, labels: object) -> dict[str, Any]:
 
 def check_labels(field: str, labels: object) -> dict[str, str]:
     """Validate all labels of one node, and return them as a plain dict."""
-    if not issubclass(labels.__class__, dict):
+    if not isinstance(labels, dict):
         raise InvalidInputError(f"{field} must be a dict, not {type(labels).__name__}", field=field)
-    checked = check_keys(field, labels)
+    checked = check_keys(field, cast("object", labels))
     if len(checked) > MAX_LABELS:
         raise InvalidInputError(f"{field} has {len(checked)} labels; {MAX_LABELS} is the limit", field=field)
     return {key: check_value(field, key, value) for key, value in checked.items()}

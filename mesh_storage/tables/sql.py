@@ -157,4 +157,4 @@ def written(values: list[Any], field: str, owners: Sequence[object]) -> jsonb.Wr
 
 def values_by_key(rows: Sequence[Row]) -> dict[str, JSON]:
     """Convert (key, jsonb) rows into a dict of decoded JSON values."""
-    return dict(zip([row[0] for row in rows], jsonb.read_all(row[1] for row in rows), strict=True))
+    return dict(zip([key for key, _ in rows], jsonb.read_all(value for _, value in rows), strict=True))

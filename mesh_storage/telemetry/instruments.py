@@ -184,7 +184,9 @@ class Instruments:
                 series.flush()
             by_attributes: dict[frozenset[tuple[str, AttributeValue]], list[float]] = {}
             for pool, source in alive(self.pools):
-                for value, attributes in () if pool.closed else read(source, pool):
+                if pool.closed:
+                    continue
+                for value, attributes in read(source, pool):
                     by_attributes.setdefault(frozenset((source.pool_attributes | attributes).items()), []).append(value)
             return [Observation(combine(values), dict(attributes)) for attributes, values in by_attributes.items()]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any
+from typing import Any, cast
 
 from mesh_storage.topology.tables import is_blank
 
@@ -24,8 +24,9 @@ def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
 
 def choose_address(cell: Any) -> Any:
     """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
-    if issubclass(cell.__class__, list):
-        usable = (item for item in cell if not ((address := parse_address(item)) and address.is_link_local))
+    if isinstance(cell, list):
+        items = cast("list[object]", cell)
+        usable = (item for item in items if not ((address := parse_address(item)) and address.is_link_local))
         return choose_address(next((item for item in usable if isinstance(item, str)), None))
     if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
         return None

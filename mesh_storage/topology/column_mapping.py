@@ -252,7 +252,9 @@ class ColumnMapping:
         silent = {*self._misspelled, *(("label", "id", "key") if self._is_graphml else ())}
         if ignored := [header for header in self._list_unused() if header not in silent]:
             noun = "attributes" if self._is_graphml else "columns"
-            remedy = "; to store one, pass --label KEY=HEADER or --column NAME=HEADER" * (self._table.kind == "nodes")
+            remedy = (
+                "; to store one, pass --label KEY=HEADER or --column NAME=HEADER" if self._table.kind == "nodes" else ""
+            )
             warnings.append(f"these {noun} are ignored: {list_examples(ignored, _MAX_LISTED)}{remedy}")
             is_nested = any(isinstance(cell, (dict, list)) for cells in self._table.samples.values() for cell in cells)
             if remedy and "ip_address" not in self.headers and (is_nested or self._table.layout is Layout.INVENTORY):

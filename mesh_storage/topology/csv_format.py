@@ -48,14 +48,15 @@ def _find_header(file: Topology, lines: list[str], options: Options) -> grids.He
                 if candidate := grids.parse_header(skipped + reader.line_num, cells, options, delimiter):
                     found.append(candidate)
                     starts.append(skipped)
-    header = grids.choose_header(found, lambda delimiter: [*_split_lines(lines, delimiter)][bool(declared) :])
+    first = 1 if declared else 0  # The line that declares the separator is not part of the table.
+    header = grids.choose_header(found, lambda delimiter: [*_split_lines(lines, delimiter)][first:])
     is_table = header and (any(header.cells[1:]) or column_of("nodes", header.cells[0]))
     if not is_table and any(map(_YAML_OR_INI.match, lines)):
         raise unreadable(file.source, CONVERT_TEXT)
     if header is None:
-        raise grids.missing_header(file.source, is_empty=not any(map(str.strip, lines[bool(declared) :])))
+        raise grids.missing_header(file.source, is_empty=not any(map(str.strip, lines[first:])))
     above = [re.split(f'[{_DELIMITERS}"]', line) for line in lines[: starts[found.index(header)]]]
-    grids.check_title(file, header, [*enumerate(above, 1)][bool(declared) :], options)
+    grids.check_title(file, header, [*enumerate(above, 1)][first:], options)
     return header
 
 
@@ -109,7 +110,7 @@ def _cell(column: Column, value: Any) -> str:
     if value == column.default and value in (None, ""):
         return ""
     if isinstance(value, str):
-        return "'" * _needs_apostrophe(value) + _UNESCAPED.sub("'", value)
+        return ("'" if _needs_apostrophe(value) else "") + _UNESCAPED.sub("'", value)
     return _NULL if value is None else str(value).lower()
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import codecs
 import os
 import secrets
-from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh
@@ -120,6 +120,13 @@ def _replace(file: Path, data: Iterable[bytes]) -> None:
         temporary.unlink(missing_ok=True)
 
 
+class _End(NamedTuple):
+    """The node at one end of a route."""
+
+    name: str
+    mesh: str | None
+
+
 def _record(kind: Kind, location: str, entity: object, **references: str | None) -> Record:
     return Record(location, {**references, **{name: getattr(entity, name) for name in ATTRIBUTES[kind]}})
 
@@ -127,34 +134,44 @@ def _record(kind: Kind, location: str, entity: object, **references: str | None)
 def _read(uow: UnitOfWork, mesh_name: str | None, kind: Format, *, has_routes: bool) -> Topology:
     topology = Topology()
     meshes = uow.meshes.list(order_by=Mesh.name) if mesh_name is None else [uow.meshes.get_by_name(mesh_name)]
-    for mesh in meshes if kind != "csv" else ():
-        topology.meshes.append(record := _record("meshes", f"mesh {quoted(mesh.name)}", mesh))
-        if mesh.join_key_hash is not None:  # A copy that allows joining but has no key would admit every node.
-            del record.values["allow_join"]
-            topology.warnings.append(f"the join key and allow_join of {record.location} are not exported")
+    if kind != "csv":
+        _add_meshes(topology, meshes)
     mesh_names: dict[str | None, str] = {mesh.id: mesh.name for mesh in meshes}
-    ends: dict[str, tuple[str, str | None]] = {}
+    ends: dict[str, _End] = {}
     only = None if mesh_name is None else meshes[0].id
     for node in uow.nodes.stream(mesh_id=only, order_by="name", batch_size=_BATCH_SIZE):
-        ends[node.id] = node.name, mesh_names.get(node.mesh_id)
+        ends[node.id] = _End(node.name, mesh_names.get(node.mesh_id))
         topology.nodes.append(record := _record("nodes", f"node {quoted(node.name)}", node))
-        record.values["mesh"] = ends[node.id][1]
+        record.values["mesh"] = ends[node.id].mesh
         record.values["labels"] = dict(node.mesh_labels)
     if not any(record.values["labels"] for record in topology.nodes):  # The previous release warns about the column.
         for record in topology.nodes:
             del record.values["labels"]
-    names_meshes = kind == "graphml" or max(Counter(name for name, _ in ends.values()).values(), default=0) > 1
+    if has_routes:
+        names_meshes = kind == "graphml" or len({end.name for end in ends.values()}) < len(ends)
+        _add_routes(topology, uow, ends, names_meshes=names_meshes)
+    return topology
+
+
+def _add_meshes(topology: Topology, meshes: list[Mesh]) -> None:
+    for mesh in meshes:
+        topology.meshes.append(record := _record("meshes", f"mesh {quoted(mesh.name)}", mesh))
+        if mesh.join_key_hash is not None:  # A copy that allows joining but has no key would admit every node.
+            del record.values["allow_join"]
+            topology.warnings.append(f"the join key and allow_join of {record.location} are not exported")
+
+
+def _add_routes(topology: Topology, uow: UnitOfWork, ends: dict[str, _End], *, names_meshes: bool) -> None:
     crossing = 0
-    for route in uow.routes.stream(batch_size=_BATCH_SIZE) if has_routes else ():
+    for route in uow.routes.stream(batch_size=_BATCH_SIZE):
         source = ends.get(route.source_node_id)
         target = ends.get(route.target_node_id)
         if source is None or target is None:
             crossing += source != target
             continue
-        record = _record("routes", f"route {route.id}", route, source=source[0], target=target[0])
+        record = _record("routes", f"route {route.id}", route, source=source.name, target=target.name)
         topology.routes.append(record)
         if names_meshes:
-            record.values |= {"source_mesh": source[1], "target_mesh": target[1]}
+            record.values |= {"source_mesh": source.mesh, "target_mesh": target.mesh}
     if crossing:
         topology.warnings.append(f"routes to or from nodes outside the mesh are not exported ({crossing:,})")
-    return topology

@@ -173,7 +173,9 @@ class ImportPlan:
                 self._problem(record, "name", f"{quoted(name)} exists in several meshes; choose one with --mesh")
             elif matches and matches[0]["id"] in seen:
                 problem = f"{quoted(name)} is already listed in {seen[matches[0]['id']].location}"
-                self._problem(record, "name", problem + "; to add a suffix, pass --lenient" * (not record.is_lenient))
+                self._problem(
+                    record, "name", problem if record.is_lenient else f"{problem}; to add a suffix, pass --lenient"
+                )
             elif matches:
                 seen[matches[0]["id"]] = record
                 self._in_file[record.values["name"]].append(matches[0])

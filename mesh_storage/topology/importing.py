@@ -126,8 +126,9 @@ def _import(
             uow.session.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.literal(_IMPORT_LOCK, sa.BigInteger))))
         plan = ImportPlan(uow, topology, mesh, collector.rejected_nodes, create_nodes=create_nodes)
         raise_problems(topology.source, sorted(collector.problems + plan.problems, key=_line), plan.warnings)
-        for kind in () if dry_run else KINDS:
-            _write(uow, kind, plan.changes[kind], progress)
+        if not dry_run:
+            for kind in KINDS:
+                _write(uow, kind, plan.changes[kind], progress)
         return plan
 
     if mesh is not None:

@@ -70,7 +70,7 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
     except (ValueError, ArithmeticError, RecursionError) as error:
         advice = "" if re.match(r"[\s\[]*{", text) else f"; {CONVERT_TEXT}"
         raise unreadable(source, f"the file is not valid JSON: {error}{advice}") from None
-    if issubclass(document.__class__, list):
+    if isinstance(document, list):
         return {_find_kind(document, options): document}
     members = _as_object(document)
     if {"Self", "Peer"} <= members.keys():  # `tailscale status --json` lists its own device separately.
@@ -124,7 +124,7 @@ def _as_object(value: Any) -> dict[str, Any]:
 
 
 def _has_objects(value: Any) -> bool:
-    items = value if issubclass(value.__class__, list) else _as_object(value).values()
+    items = cast("list[object]", value) if isinstance(value, list) else _as_object(value).values()
     return bool(items) and all(isinstance(item, dict) for item in items)
 
 
@@ -146,10 +146,11 @@ def _read_rows(
     pairs: Any = _as_object(items).items() or ((None, item) for item in items)
     for number, (item_id, item) in enumerate(pairs, 1):
         location = f"item {number} of {key}"
-        if not issubclass(item.__class__, dict):
+        if not isinstance(item, dict):
             yield Problem(location, "1", "the item must be an object")
             continue
-        cells = item if layout is Layout.PLAIN and _has_own_keys(item) else _unwrap(item)
+        members = _as_object(item)
+        cells = members if layout is Layout.PLAIN and _has_own_keys(members) else _unwrap(members)
         for header, value in cells.items():
             if header != "labels" and (related := _as_object(value)):  # REST APIs nest a related object.
                 end_keys = ("name",) if by_name and related.get("name") else ("id", "name")

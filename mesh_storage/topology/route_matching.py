@@ -20,7 +20,7 @@ def pair_routes(wanted: list[Values], stored: list[Values]) -> list[tuple[Values
     for position, values in enumerate(wanted):
         by_columns[tuple(sorted(values.keys() - _ENDS))].append(position)
     # A route with fewer columns is equal to more routes. The last round compares no columns.
-    rounds = sorted(by_columns.items(), key=lambda item: -len(item[0]))
+    rounds = [(columns, by_columns[columns]) for columns in sorted(by_columns, key=len, reverse=True)]
     rounds.append(((), [*range(len(wanted))]))
     unpaired = {route["id"]: route for route in stored}
     matches: dict[int, Values] = {}

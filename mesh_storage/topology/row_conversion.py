@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from decimal import ROUND_HALF_UP
-from typing import Any
+from typing import Any, cast
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.tables.labels import check_value
@@ -159,9 +159,9 @@ class RowConverter:
 
     def _suggest_remedy(self, name: str, cell: Any) -> str:
         if not self._columns[name].is_required:
-            return f"; to ignore the column, pass --column {name}=" * (self._table.kind != "meshes")
+            return f"; to ignore the column, pass --column {name}=" if self._table.kind != "meshes" else ""
         can_complete = is_blank(cell) and self._table.kind != "meshes"
-        return f"; fill it in, or pass --column {name}=HEADER, or --lenient" * can_complete
+        return f"; fill it in, or pass --column {name}=HEADER, or --lenient" if can_complete else ""
 
 
 def _find_text(row: Row, headers: list[str]) -> str | None:
@@ -171,7 +171,7 @@ def _find_text(row: Row, headers: list[str]) -> str | None:
 def _read_label(key: str, header: str, row: Row) -> str | None:
     """Return a cell as the value of a label, with commas between the items of a list."""
     cell = row.cells[header]
-    items: list[Any] = cell if issubclass(cell.__class__, list) else [cell]
+    items: list[Any] = cast("list[object]", cell) if isinstance(cell, list) else [cell]
     if any(isinstance(item, (dict, list)) for item in items):
         raise InvalidInputError(f"{quoted(header)} contains an object or a nested list; pass plain values to --label")
     texts = (str(item).lower() if isinstance(item, bool) else str(item) for item in items if item is not None)

@@ -76,10 +76,11 @@ def sample_columns(rows: Iterable[Row | Problem]) -> dict[str, list[Any]]:
     """Return the headers of the rows, each with its first values."""
     samples: dict[str, list[Any]] = {}
     for row in rows:
-        for header, value in row.cells.items() if isinstance(row, Row) else ():
-            values = samples.setdefault(header, [])
-            if len(values) < SAMPLE_SIZE and not is_blank(value):
-                values.append(value)
+        if isinstance(row, Row):
+            for header, value in row.cells.items():
+                values = samples.setdefault(header, [])
+                if len(values) < SAMPLE_SIZE and not is_blank(value):
+                    values.append(value)
     return samples
 
 

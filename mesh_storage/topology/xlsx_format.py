@@ -38,8 +38,8 @@ def read(data: bytes, file: Topology, options: Options, budget: SizeBudget) -> I
         file.warnings.append(f"these sheets are ignored: {list_examples(ignored, 20)}; to read one, pass --sheet NAME")
     for title, header in chosen.items():
         source = file.source if len(sheets) == 1 else f"{file.source}, sheet {quoted(title)}"
-        grids.check_title(file, header, [line for line in sheets[title] if line[0] < header.line], options)
-        below = [line for line in sheets[title] if line[0] > header.line]
+        grids.check_title(file, header, [(line, cells) for line, cells in sheets[title] if line < header.line], options)
+        below = [(line, cells) for line, cells in sheets[title] if line > header.line]
         yield source, grids.build_table(source, header, below.copy, options)
 
 

@@ -19,5 +19,5 @@ def test_hash_equals_the_hash_of_the_server(raw):
 
 def test_shard_includes_its_lowest_hash_but_not_that_of_the_next_shard():
     starts = [-(2**31), hash_text("a"), hash_text("a") + 1]
-    placement = Placement([(False, start, 100 + number, number) for number, start in enumerate(starts)])
+    placement = Placement([(start, 100 + number, number) for number, start in enumerate(starts)])
     assert placement.group(["a"]) == {1: ["a"]}

@@ -29,7 +29,6 @@ from mesh_storage.messaging.sql import enqueue as enqueue_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
 from mesh_storage.messaging.sql.purge import PURGE
-from mesh_storage.messaging.sql.settle import SEVERAL_RECEIVERS
 from mesh_storage.models import table_names
 from mesh_storage.models.base import Base
 from mesh_storage.nodes import heartbeat_sql, removal_sql
@@ -41,6 +40,7 @@ from mesh_storage.sync.postgres.transaction import Transaction
 from mesh_storage.tables.pagination import Page
 from tests.support.repository_calls import message
 from tests.support.schema_helpers import execute, rows
+from tools import queue_sql
 
 TABLES = "|".join(COLUMNS)
 COLUMN = "|".join(sorted({*COLUMNS.values()}))
@@ -54,20 +54,19 @@ CHANGING = re.compile(
 )
 ONE_SERVER = (
     removal_sql.DELETE_ENTRIES[0].single_server,
-    delete_sql.CANCEL_ALL[True],
+    enqueue_sql.ENQUEUE.single_server,
+    PURGE.single_server,
+    heartbeat_sql.MARK_LOST.single_server,
+    claim_sql.CLAIM_OF_SEVERAL,
+    claim_sql.claim_deliverable(many_receivers=False, is_single_server=True),
+    *(claim_sql.claim_deliverable(many_receivers=True, is_single_server=is_single) for is_single in (False, True)),
     *(
-        enqueue_sql.ENQUEUE.single_server,
-        PURGE.single_server,
-        heartbeat_sql.MARK_LOST.single_server,
+        build(many_receivers=True)
+        for build in (
+            *(ack_sql.ack, claim_sql.bury_exhausted, delete_sql.cancel_all, settle_sql.extend_unlocked),
+            *(discard_sql.release, discard_sql.discard_expired, discard_sql.discard_orphaned, outcomes.lock_writable),
+        )
     ),
-    *(claim_sql.CLAIM_OF_SEVERAL, ack_sql.ACK[SEVERAL_RECEIVERS], settle_sql.EXTEND_UNLOCKED[SEVERAL_RECEIVERS]),
-    *(
-        *(claim_sql.claim_deliverable(several=several, is_single_server=True) for several in (False, True)),
-        claim_sql.BURY_EXHAUSTED[SEVERAL_RECEIVERS],
-        discard_sql.RELEASE[SEVERAL_RECEIVERS],
-    ),
-    *(discard_sql.DISCARD_EXPIRED[SEVERAL_RECEIVERS], discard_sql.DISCARD_ORPHANED[SEVERAL_RECEIVERS]),
-    outcomes.WRITABLE[SEVERAL_RECEIVERS],
     *(CLAIM_EACH, CLAIM_ON_SHARD, ack_sql.ACK_WITH_RESULTS, delete_sql.WITHDRAW),
     *(delete_sql.DELETE.single_server, delete_sql.DELETE_UNDELIVERED.single_server),
 )
@@ -80,6 +79,7 @@ def plain(statement: Statement) -> str:
 
 def statements() -> list[str]:
     """Return the SQL of every library statement that uses a distributed table."""
+    queue_sql.build()  # The variants of the queue's statements are built on first use.
     gc.unfreeze()  # Frozen objects, which include everything imported, are hidden from gc.get_objects().
     # `isinstance` would evaluate the lazy objects of other libraries, such as Django.
     found = {plain(each) for each in gc.get_objects() if issubclass(type(each), Statement) and not each.is_callers}

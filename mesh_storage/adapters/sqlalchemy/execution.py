@@ -5,6 +5,7 @@ Under asyncio, everything in this module runs in SQLAlchemy's greenlet, so that 
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -119,7 +120,7 @@ class ListenerCursor:
         return self._rows
 
     def execute(self, sql: Any, parameters: Any = None, **options: Any) -> ListenerCursor:
-        if self._offered is not None and (sql is self._offered[0] or parameters is self._offered[1]):
+        if self._offered is not None and any(map(operator.is_, self._offered, (sql, parameters))):
             self._rows, self._result = self._send(self._statement.with_sql(sql.encode()), parameters)
         else:
             self._result = None

@@ -202,7 +202,8 @@ class AsyncBatchSender:
         if batches:
             transaction.require_transaction()
             transaction.limit_lock_waits(wait_ms)
-            results = await transaction.fetch_each(batches[0][1].statement, [batch.parameters for _, batch in batches])
+            _, first = batches[0]
+            results = await transaction.fetch_each(first.statement, [batch.parameters for _, batch in batches])
             for (members, batch), rows in zip(batches, results, strict=True):
                 found.update(zip(members, batch.split(rows), strict=True))
         if skipped := [call for call in calls if found[call] is None and counts[call.key] > 1]:

@@ -153,7 +153,8 @@ class AsyncDueQuery:
         return self._advance(row)
 
     def _advance(self, row: Row) -> Counter[str]:
-        self.recent = {*row[-2]}
+        *_, recent, _ = row
+        self.recent = {*recent}
         return self._cursor.advance(row)
 
     async def _fetch_hint(
@@ -164,10 +165,10 @@ class AsyncDueQuery:
             self.table = None
             self._paused_until = clock.now() + _HINT_RETRY_S
             return {}
-        self.table, self.is_only_table = row[:2]
-        counts: Counter[Any] = self._cursor.advance(row[2:])
+        self.table, self.is_only_table, *position, recent, looked_up = row
+        counts: Counter[Any] = self._cursor.advance((*position, recent, looked_up))
         with self._lock:
-            self.recent = {*checksums.find(row[-2])}
+            self.recent = {*checksums.find(recent)}
             return {name: count for checksum, count in counts.items() for name in checksums.find([checksum])}
 
     async def _fetch_from_worker(
@@ -180,7 +181,7 @@ class AsyncDueQuery:
         # The cursor needs the worker's snapshot, which a query through the coordinator cannot see.
         receivers = self._list_waiting(shard_map)
         rows = await transaction.fetch_all(DUE_BY_RECEIVER, {"receiver": receivers, "limit": MAX_ROWS})
-        return {row[0]: row[1] for row in rows}
+        return dict[str, int](rows)
 
     def _take_unchecked(self, shard_map: ShardMap | None) -> list[str]:
         skipped = self._list_waiting(shard_map) if self._cursor.has_gap else []

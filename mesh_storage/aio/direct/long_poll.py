@@ -35,8 +35,9 @@ async def long_poll(  # noqa: C901, PLR0912, PLR0915 - a helper coroutine would 
     """
     shared = executor.shared
     poller = shared.poller
-    receivers = tuple(check_receivers("receiver", args[0]))
-    limit = check_claim(*args[1:])[0]
+    receiver, *terms = args
+    receivers = tuple(check_receivers("receiver", receiver))
+    limit, _, _ = check_claim(*terms)
     until = now() + seconds
     retry_until = until + (executor.within or 0.0)
     if poller.has_ended or shared.in_flight.is_closing:

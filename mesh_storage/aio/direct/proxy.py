@@ -10,7 +10,7 @@ import inspect
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
 from functools import cache, wraps
-from typing import Any
+from typing import Any, cast
 
 from mesh_storage.aio.direct.call import AsyncCall, MethodCall, Target
 from mesh_storage.aio.direct.claim import claim_once
@@ -167,5 +167,4 @@ def _repeatable_values(kwargs: dict[str, Any]) -> dict[str, Any]:
 
 def _repeatable(value: Any) -> Any:
     """Return a list in place of an iterator, so that a retry sees the same items. Other values stay unchanged."""
-    is_iterator = issubclass(value.__class__, Iterator)
-    return validation.many("an argument", value) if is_iterator else value
+    return validation.many("an argument", cast("Iterator[object]", value)) if isinstance(value, Iterator) else value

@@ -41,7 +41,8 @@ class AsyncSubscription(AsyncDeliveryIterator):
         poller = self._executor.shared.poller
         if self._was_idle:
             self._was_idle = False  # A caller with a short timeout might never see the shared query run.
-            poller.note_idle(self._args[0])
+            receivers, *_ = self._args
+            poller.note_idle(receivers)
         started = now()
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         while not self._is_closed:

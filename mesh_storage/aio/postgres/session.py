@@ -32,10 +32,11 @@ from mesh_storage.aio.concurrency import call_back
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
 from mesh_storage.models.object_rollback import UndoLog
+from mesh_storage.orm.node_labels import check_bulk_labels, check_changed_labels
 from mesh_storage.orm.session_class import SESSION_EVENTS
 from mesh_storage.orm.session_tracker import SessionTracker
 from mesh_storage.orm.tracked_objects import TrackedObjects, check_assigned_versions
-from mesh_storage.orm.write_values import check_bulk_labels, check_changed_labels, expect_assigned_versions
+from mesh_storage.orm.write_values import expect_assigned_versions
 from mesh_storage.postgres.statement import Parameters, Row, Statement
 from mesh_storage.postgres.transaction.error_mapping import DRIVER_ERRORS
 
@@ -328,7 +329,8 @@ class AsyncJoinedSession(HookedSession):
                 if entity in self:
                     flag_modified(entity, name)
         if savepoint is not None and savepoint in self._splits:
-            self._splits[savepoint][1].undo()
+            _, own = self._splits[savepoint]
+            own.undo()
         elif self.tracked is not None and not self._following_rollback:
             joined.undo_log.undo()  # A flush has failed. Restore the objects before SQLAlchemy expires them.
         if self.tracked is not None and savepoint is None:
@@ -350,7 +352,8 @@ class AsyncJoinedSession(HookedSession):
         After a savepoint, merge its undo log into the enclosing undo log.
         """
         if ended in self._splits:
-            self._splits.pop(ended)[0].join()
+            enclosing, _ = self._splits.pop(ended)
+            enclosing.join()
 
     def note_stored(self, entity: Any, reloaded: Collection[str] | None = None) -> None:
         """Record an object's current state, or the `reloaded` attributes, as the state stored in the database."""

@@ -50,12 +50,12 @@ from mesh_storage.postgres.transaction.error_mapping import (
     of_commit,
 )
 from mesh_storage.postgres.transaction.options import (
-    BEGIN,
     COMMIT,
     COMMIT_ON_CITUS,
     NOTICES,
     RELAX_ONE,
     TransactionOptions,
+    build_begin,
 )
 from mesh_storage.postgres.transaction.states import (
     AUTOCOMMIT,
@@ -408,7 +408,7 @@ class AsyncTransaction:
             await self._begin_with_events()
         if connection.pgconn.transaction_status != IDLE:
             return ()
-        statements = BEGIN[self.checkout.options.isolation, self.checkout.options.read_only]
+        statements = build_begin(self.checkout.options.isolation, read_only=self.checkout.options.read_only)
         if pooler is not None or connection.deadline is not None:
             statements += await local_settings(connection, pooler)
         if pooler is None:
@@ -428,7 +428,7 @@ class AsyncTransaction:
             await call_sqlalchemy(connection.events.begin)
 
     async def _begin_sql(self) -> bytes:
-        begin = BEGIN[self.options.isolation, self.options.read_only]
+        begin = build_begin(self.options.isolation, read_only=self.options.read_only)
         return b"; ".join(begin + await local_settings(self.connection, self.pool.pooler))
 
     def fail(self, error: MeshStorageError) -> MeshStorageError:

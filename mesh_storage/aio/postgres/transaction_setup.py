@@ -91,6 +91,5 @@ def _limits(deadline: float, idle_ms: int, transaction_ms: int | None) -> tuple[
         return ()
     # Changing `transaction_timeout` does not affect a timer that is already running, so stop the timer first by setting
     # the timeout to 0.
-    return (b"SET LOCAL transaction_timeout = 0",) * bool(transaction_ms) + (
-        b"SET LOCAL transaction_timeout = %d" % limit,
-    )
+    start = b"SET LOCAL transaction_timeout = %d" % limit
+    return (b"SET LOCAL transaction_timeout = 0", start) if transaction_ms else (start,)

@@ -83,7 +83,8 @@ class AsyncRepository(Generic[M]):
     async def _fetch_value(self, statement: Statement, **parameters: object) -> Any:
         row = await self._transaction.fetch_one(statement, parameters)
         assert row is not None, "the statement always returns one row"
-        return row[0]
+        (value,) = row
+        return value
 
     @property
     def _writer(self) -> AsyncWriter:
@@ -165,7 +166,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
 
     def _by_key(self) -> AsyncPaginator[M]:
         async def fetch(after: Position | None, limit: int) -> list[Row]:
-            parameters = {"after": "" if after is None else after[0], "limit": limit}
-            return await self._transaction.fetch_all(self._statements.page, parameters)
+            (key,) = after or ("",)
+            return await self._transaction.fetch_all(self._statements.page, {"after": key, "limit": limit})
 
         return AsyncPaginator(fetch, self._statements.load.many)

@@ -35,7 +35,7 @@ class AsyncChangeReader:
         is_first = since is None
         while True:
             query = self._query or await self._look_up(transaction)
-            rows = await transaction.fetch_all(query.whole[is_first], self._parameters(since, limit))
+            rows = await transaction.fetch_all(query.select_whole(is_first=is_first), self._parameters(since, limit))
             now, number, changed = query.read(rows, since)
             if number is not None:
                 self.visible.begin_batch(is_secured=query.is_secured(rows), is_first=is_first)
@@ -56,8 +56,9 @@ class AsyncChangeReader:
 
         (row,) = await transaction.fetch_all(CURSOR)
         now = cursor_of(row, since)
-        is_first = since is None
-        await transaction.stream(query.streamed[is_first], self._parameters(since, None), take, PART_SIZE)
+        await transaction.stream(
+            query.select_streamed(is_first=since is None), self._parameters(since, None), take, PART_SIZE
+        )
         return query, now
 
     def forget(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter
 
@@ -53,14 +54,14 @@ class AsyncCitusWriter(AsyncWriter):
     async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
         self._transaction.require_transaction()
         stored = await self._store(sql.STORE_AS_QUEUED, columns)
-        return len(await self._queue(sorted(stored, key=lambda row: positions[row[0]]), options))
+        return await self._queue_in_order(stored, positions, options)
 
     async def send_many_stored(self, keys: list[Row], positions: dict[str, int], options: Parameters) -> int:
         self._transaction.require_transaction()
         stored: list[Row] = []
         for receiver, group in groupby(sorted(keys), itemgetter(0)):
             stored += await self._mark_queued(receiver, [message_id for _, message_id in group])
-        return len(await self._queue(sorted(stored, key=lambda row: positions[row[0]]), options))
+        return await self._queue_in_order(stored, positions, options)
 
     async def fetch_digests(self, columns: Columns) -> list[Row]:
         keys = {"id": columns["id"], "to_node": sorted(set(columns["to_node"]))}
@@ -91,17 +92,17 @@ class AsyncCitusWriter(AsyncWriter):
         return by_receiver
 
     def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
-        return settle.ONE_RECEIVER, receivers[0]
+        return False, receivers[0]
 
     async def _write_states(self, insert: InsertTemplate, columns: Columns) -> list[Row]:
         find = (await self._load_shards()).nodes.find
         rows = zip(columns["key"], columns["value"], strict=True)
-        return await self._insert(insert, sorted(rows, key=lambda row: (find(row[0]).id, row[0])))
+        return await self._insert(insert, _sort_by([(find(key).id, key) for key in columns["key"]], rows))
 
     async def _store(self, insert: InsertTemplate, columns: Columns) -> list[Row]:
         find = (await self._load_shards()).receivers.find
-        rows = zip(*columns.values(), strict=True)
-        return await self._insert(insert, sorted(rows, key=lambda row: (find(row[2]).id, row[0])))
+        keys = [(find(name).id, key) for name, key in zip(columns["to_node"], columns["id"], strict=True)]
+        return await self._insert(insert, _sort_by(keys, zip(*columns.values(), strict=True)))
 
     async def _mark_queued(self, receiver: str, ids: list[str]) -> list[Row]:
         return await self._transaction.fetch_all(sql.MARK_QUEUED, {"to_node": receiver, "id": ids})
@@ -115,6 +116,10 @@ class AsyncCitusWriter(AsyncWriter):
             ((_, _, is_first),) = await self._insert(enqueue.LOCK_LANES, [(receiver, key)])
         ((stored_key,),) = await self._queue([stored], options, is_first=is_first)
         return timestamp, created_at, key not in (None, stored_key)
+
+    async def _queue_in_order(self, stored: list[Row], positions: dict[str, int], options: Parameters) -> int:
+        keys = [(positions[message_id],) for message_id, *_ in stored]
+        return len(await self._queue(_sort_by(keys, stored), options))
 
     async def _queue(self, stored: list[Row], options: Parameters, *, is_first: bool = True) -> list[Row]:
         """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
@@ -139,3 +144,7 @@ class AsyncCitusWriter(AsyncWriter):
         shards = await load_shard_map(self._transaction)
         assert shards is not None, "the database is distributed"
         return shards
+
+
+def _sort_by(keys: Iterable[Row], rows: Iterable[Row]) -> list[Row]:
+    return [row for _, row in sorted(zip(keys, rows, strict=True), key=itemgetter(0))]

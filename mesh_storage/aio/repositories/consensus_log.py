@@ -10,6 +10,7 @@ state.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from operator import itemgetter
 
 from mesh_storage.aio.postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.base import AsyncRepository
@@ -28,6 +29,9 @@ _NAME_LENGTH = 255
 _MAX_VIOLATIONS = 1000
 _MAX_DELETED = 10_000
 """The maximum number of compacted entries that one call deletes. `maintain` deletes the rest."""
+
+_get_payload = itemgetter(-1)
+"""The binary payload is the last column of an entry."""
 
 
 class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
@@ -83,7 +87,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         """
         row = await self._fetch_row(self._log.term, index=validation.integer("index", index))
         if row is not None:
-            return int(row[0])
+            (term,) = row
+            return int(term)
         state = await self._state()
         if index != state.snapshot_index or state.snapshot_term is None:
             raise NotFoundError(self._statements.name, index)
@@ -174,9 +179,10 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         """
         new, stored = entry_encoding.one(term, index, entry)
         data = new.data[0] if new.data else None
-        created_at = await self._write(self._log.extend_by_one, term=term, index=index, text=new.texts[0], content=data)
-        if created_at is not None:
-            return self._statements.load.of_values((term, index, stored, created_at[0], None))
+        row = await self._write(self._log.extend_by_one, term=term, index=index, text=new.texts[0], content=data)
+        if row is not None:
+            created_at, *_ = row
+            return self._statements.load.of_values((term, index, stored, created_at, None))
         await self._append_slowly(new)
         return await self.get(index)
 
@@ -229,7 +235,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
             raise ConflictError(f"entry terms must be between {previous_term} and the leader's term, {term}")
         parameters = {**new.parameters(), "leader_term": term, "previous_term": previous_term}
         row = await self._write(self._log.follow, **parameters, commit_index=commit_index)
-        if row is None or not row[0]:  # The group is new, or another transaction wrote to it concurrently.
+        is_current, *_ = row or (False,)
+        if not is_current:  # The group is new, or another transaction wrote to it concurrently.
             await self._lock()
             row = await self._write(self._log.follow, **parameters, commit_index=commit_index)
         assert row is not None, "the group exists"
@@ -375,7 +382,8 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
         if index <= state.snapshot_index:
             return state.snapshot_term if index == state.snapshot_index else None
         row = await self._fetch_row(self._log.term, index=index)
-        return None if row is None else int(row[0])
+        (term,) = row or (None,)
+        return None if term is None else int(term)
 
     async def _fetch_row(self, statement: Statement, **parameters: object) -> Row | None:
         return await self._transaction.fetch_one(statement, {"group": self._group, **parameters})
@@ -437,7 +445,7 @@ class AsyncConsensusLogRepository(AsyncRepository[LogEntry]):
     def _entries(self, rows: list[Row]) -> list[LogEntry]:
         """Load entries from rows, keeping binary payloads as bytes."""
         entries = list(self._statements.load.many(rows))
-        data = [row[-1] for row in rows]  # The binary payload is the last column.
+        data = [*map(_get_payload, rows)]
         if data.count(None) < len(data):
             for entry, content in zip(entries, data, strict=True):
                 if content is not None:

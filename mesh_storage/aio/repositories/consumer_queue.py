@@ -11,10 +11,10 @@ from mesh_storage.messaging import scan_hints
 from mesh_storage.messaging.consumer_options import ConsumeOptions
 from mesh_storage.messaging.handler_call import HandlerCall, identify_lease, make_batches
 from mesh_storage.messaging.scan_hints import BEGINNING, queue_of
+from mesh_storage.messaging.sql import ack as ack_sql
 from mesh_storage.messaging.sql import batches as batches_sql
 from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql.ack import ACK_AND_ATTEMPT
 from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.types.timestamps import MAX_TIME
 from mesh_storage.sharding import worker_calls
@@ -41,12 +41,12 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         if the delivery gets its own call, and that call is certain to start immediately.
         """
         # A delivery whose lease has expired is never counted here, because it may have to wait for other suspects.
-        counted = (1, 0) if options.concurrency > 1 and not options.handles_batches else (0, 0)
+        counted = claim_sql.Counted(queued=int(options.concurrency > 1 and not options.handles_batches), lapsed=0)
         suspect_from = 1 if options.handles_batches else min(_SUSPECT_FROM, options.max_attempts)
         together: list[Delivery] = []
         alone: list[HandlerCall] = []
         for claimed in await self._claim_for(receivers, limit, options.lease, options.max_attempts, counted):
-            is_counted = bool(counted[claimed.has_lapsed])
+            is_counted = bool(counted.queued) and not claimed.has_lapsed
             delivery = claimed.delivery
             if not is_counted:
                 # No other code has seen this object yet, and copying it would slow down every batch.
@@ -62,7 +62,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         """Return the deliveries whose leases are no longer held."""
         lost: set[Delivery] = set()
         for group in await self._group_for_statement(deliveries):
-            held = set(await self._on_leases(batches_sql.HELD, group))
+            held = set(await self._on_leases(batches_sql.select_held, group))
             lost.update(delivery for delivery in group if identify_lease(delivery) not in held)
         return lost
 
@@ -80,8 +80,8 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
 
         Returns False if the lease on `following` was lost.
         """
-        several = delivery.receiver != following.receiver
-        if delivery.key is not None or (several and not await self._is_single_server()):
+        many_receivers = delivery.receiver != following.receiver
+        if delivery.key is not None or (many_receivers and not await self._is_single_server()):
             self._transaction.require_transaction()
             await self.ack([delivery])
             return await self.attempt(following)
@@ -94,7 +94,8 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         }
         # Lock the two deliveries in the same order as `cancel` and `delete`, which prevents a deadlock with them.
         next_first = (following.receiver, following.message.id) < (delivery.receiver, delivery.message.id)
-        (counts,) = await self._transaction.fetch_all(ACK_AND_ATTEMPT[several, next_first], parameters)
+        statement = ack_sql.ack_and_attempt(many_receivers=many_receivers, next_first=next_first)
+        (counts,) = await self._transaction.fetch_all(statement, parameters)
         held, attempted = reversed(counts) if next_first else counts
         if not held:
             self._check_held([], [delivery])
@@ -102,18 +103,18 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
 
     async def requeue_uncounted(self, delivery: Delivery, delay: timedelta) -> None:
         """Requeue a delivery without counting the attempt. Raises the same errors as `nack`."""
-        await self._settle(settle_sql.PUT_BACK, [delivery], delay=delay, attempts=[delivery.attempts - 1])
+        await self._settle(settle_sql.put_back, [delivery], delay=delay, attempts=[delivery.attempts - 1])
 
     async def release_unstarted(self, deliveries: Sequence[Delivery]) -> None:
         """Requeue the deliveries whose leases are still held, as if they had never been claimed."""
         for group in await self._group_for_statement(deliveries):
             attempts = [delivery.attempts - 1 for delivery in group]
-            await self._on_leases(settle_sql.PUT_BACK, group, delay=timedelta(0), attempts=attempts)
+            await self._on_leases(settle_sql.put_back, group, delay=timedelta(0), attempts=attempts)
 
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases that are still held, skipping rows that a handler has locked by settling the delivery."""
         for group in await self._group_for_statement(deliveries):
-            await self._on_leases(settle_sql.EXTEND_UNLOCKED, group, lease=lease)
+            await self._on_leases(settle_sql.extend_unlocked, group, lease=lease)
 
     async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
         """Return whether a delivery may be due and, if not, the earliest time at which one can become due.

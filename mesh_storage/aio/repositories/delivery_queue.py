@@ -26,7 +26,8 @@ from mesh_storage.messaging.sql import claim as claim_sql
 from mesh_storage.messaging.sql import discard as discard_sql
 from mesh_storage.messaging.sql import outcomes
 from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql.claim import Claimed
+from mesh_storage.messaging.sql.claim import Claimed, Counted
+from mesh_storage.messaging.sql.common import ByReceivers
 from mesh_storage.messaging.sql.outcomes import Result
 from mesh_storage.messaging.sql.store import CREATED_AT
 from mesh_storage.messaging.types import (
@@ -53,6 +54,7 @@ from mesh_storage.util import clock
 from mesh_storage.util.backoff import with_jitter
 from mesh_storage.util.durations import Duration
 
+_EACH_CLAIM = Counted(queued=1, lapsed=1)
 _SWEEP_LIMIT = 10_000
 """The maximum number of rows examined by one bulk cleanup of deliveries that are expired, orphaned or out of attempts.
 """
@@ -106,7 +108,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                 "a unit of work would hold its connection for the whole wait; call storage.messages.claim() instead",
                 field="wait",
             )
-        claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, (1, 1))
+        claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, _EACH_CLAIM)
         return [claim.delivery for claim in claimed]
 
     def subscribe(
@@ -161,9 +163,11 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         groups = await self._group_for_statement(deliveries, receiver)
         has_changed = False
         if checked_result is not None:
-            if [*map(len, groups)] == [1] and groups[0][0].key is None:
-                return await self._acknowledge_with_result(groups[0][0], checked_result)
-            self._transaction.require_transaction()
+            match groups:
+                case [[delivery]] if delivery.key is None:
+                    return await self._acknowledge_with_result(delivery, checked_result)
+                case _:
+                    self._transaction.require_transaction()
         for group in groups:
             held = await self._acknowledge(group)
             has_changed = has_changed or bool(held)
@@ -191,9 +195,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         fixed = None if delay is None else check_delay(delay)
         for group in await self._group_for_statement(deliveries, receiver):
             if fixed is None:
-                await self._settle(settle_sql.RETRY, group, share=[with_jitter(1.0) for _ in group])
+                await self._settle(settle_sql.retry, group, share=[with_jitter(1.0) for _ in group])
             else:
-                await self._settle(settle_sql.NACK, group, delay=fixed)
+                await self._settle(settle_sql.nack, group, delay=fixed)
 
     @autocommits_if(settles_one)
     async def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
@@ -211,9 +215,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         extended: list[Delivery] = []
         for group in await self._group_for_statement(deliveries, receiver):
             await self._count_batch_attempts(group)
-            rows = await self._on_leases(settle_sql.EXTEND, group, lease=check_lease(lease))
+            rows = await self._on_leases(settle_sql.extend, group, lease=check_lease(lease))
             self._check_held(rows, group)
-            stored = {row[:3]: row[3:] for row in rows}
+            stored = {(name, message_id, token): rest for name, message_id, token, *rest in rows}
             for delivery in await self._load_messages(group):
                 attempts, end, key = stored[delivery.receiver, delivery.message.id, delivery.token]
                 extended.append(replace(delivery, attempts=attempts, leased_until=end, key=key, state="leased"))
@@ -235,7 +239,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         for group in await self._group_for_statement(deliveries, receiver):
-            await self._settle(settle_sql.BURY, group, reason=check_reason(reason))
+            await self._settle(settle_sql.bury, group, reason=check_reason(reason))
 
     @reads
     async def deliveries(
@@ -260,8 +264,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
         """
-        begin, forms = backlog_sql.listing(state, of_one=receiver is not None, newest_first=newest_first)
-        return await self._in_order(forms, receiver, begin, backlog_sql.read_open).page(after, limit)
+        begin = backlog_sql.check_listing(state, newest_first=newest_first)
+        build = partial(backlog_sql.list_open, state, of_one=receiver is not None, newest_first=newest_first)
+        return await self._in_order(build, receiver, begin, backlog_sql.read_open).page(after, limit)
 
     @reads
     async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
@@ -295,13 +300,14 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
         if stored is None:
             return Counter()
-        parameters = {"message_id": message_id, "stored_at": stored[0]}
+        (stored_at,) = stored
+        parameters = {"message_id": message_id, "stored_at": stored_at}
         statement = outcomes.COUNT
         if not await self._is_single_server():
             ((receivers, states),) = await self._transaction.fetch_all(outcomes.OPEN_STATES, parameters)
             parameters.update(receiver=receivers or [], state=states or [])
             statement = outcomes.COUNT_GIVEN
-        return Counter({row[0]: row[1] for row in await self._transaction.fetch_all(statement, parameters)})
+        return Counter(dict(await self._transaction.fetch_all(statement, parameters)))
 
     @autocommits
     async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
@@ -325,18 +331,13 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         return backlog_sql.read_backlog(row)
 
     async def _claim_for(
-        self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: tuple[int, int]
+        self, receivers: list[str], limit: int, lease: Duration, max_attempts: int, counted: Counted
     ) -> list[Claimed]:
-        """Claim deliveries.
-
-        `counted` is a pair of increments for the attempt count. The first increment applies to a queued delivery, and
-        the second to a delivery whose lease has expired.
-        """
         parameters = {
             "lease": check_lease(lease),
             "max_attempts": validation.integer("max_attempts", max_attempts, 1, MAX_ATTEMPTS),
-            "counted": counted[0],
-            "counted_again": counted[1],
+            "counted": counted.queued,
+            "counted_again": counted.lapsed,
         }
         limit = validation.integer("limit", limit, 1, MAX_ROWS)
         if not receivers:
@@ -394,9 +395,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         bulk removal, the claim skips any expired or orphaned deliveries that remain.
         """
         queue = queue_of(receivers)
-        several = len(receivers) > 1
-        statement = claim_sql.CLAIM_OF_SEVERAL if several else claim_sql.CLAIM
-        parameters["receiver"] = receivers if several else receivers[0]
+        many_receivers = len(receivers) > 1
+        statement = claim_sql.CLAIM_OF_SEVERAL if many_receivers else claim_sql.CLAIM
+        parameters["receiver"] = receivers if many_receivers else receivers[0]
         marks = self._get_marks()
         remaining = limit
         has_discarded = has_buried = has_swept = False
@@ -422,13 +423,13 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                     await self._bury_exhausted(receivers, remaining, parameters["max_attempts"])
                 has_buried = True
             if undeliverable := [claim for claim in locked if claim.outcome in ("expired", "gone")]:
-                counted = parameters["counted"], parameters["counted_again"]
+                counted = Counted(parameters["counted"], parameters["counted_again"])
                 is_blocked = await self._discard_claimed(undeliverable, counted) < len(undeliverable)
                 if (has_discarded or is_blocked) and not has_swept:
                     if await self._sweep(receivers, undeliverable) == _SWEEP_LIMIT:
                         break  # Limit the duration of this call by leaving the remaining cleanup to the next claim.
                     statement = claim_sql.claim_deliverable(
-                        several=several, is_single_server=await self._is_single_server()
+                        many_receivers=many_receivers, is_single_server=await self._is_single_server()
                     )
                     has_swept = True
                 has_discarded = True
@@ -455,10 +456,10 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             rows = await self._add_messages(rows, lacking)
         return [claim_sql.read_claimed(row) for row in rows]
 
-    async def _discard_claimed(self, undeliverable: list[Claimed], counted: tuple[int, int] = (1, 1)) -> int:
+    async def _discard_claimed(self, undeliverable: list[Claimed], counted: Counted) -> int:
         """Remove the expired and orphaned deliveries that a scan found, and return the number removed.
 
-        If a delivery without a visible message must stay, its claim is undone. `counted` is as for `_claim_for`.
+        If a delivery without a visible message must stay, its claim is undone.
         """
         expired = [_identity(claim) for claim in undeliverable if claim.outcome == "expired"]
         gone = [claim for claim in undeliverable if claim.outcome == "gone"]
@@ -466,11 +467,11 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         if gone and await self._may_hide_messages():
             scan_hints.low_water_marks(self._transaction.connection).has_met_hidden = True
         else:
-            removed = await self._discard(discard_sql.DISCARD_ORPHANED, [*map(_identity, gone)])
+            removed = await self._discard(discard_sql.discard_orphaned, [*map(_identity, gone)])
         if len(removed) < len(gone):
-            for has_lapsed, state in ((False, "queued"), (True, "leased")):
+            for has_lapsed, state, added in ((False, "queued", counted.queued), (True, "leased", counted.lapsed)):
                 if claims := [(*_identity(claim), claim.due_at) for claim in gone if claim.has_lapsed == has_lapsed]:
-                    await self._for_claims(discard_sql.RELEASE, claims, state=state, counted=counted[has_lapsed])
+                    await self._for_claims(discard_sql.release, claims, state=state, counted=added)
         return len(removed) + await self._discard_expired(expired)
 
     async def _may_hide_messages(self) -> bool:
@@ -484,10 +485,12 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         this method searches for them only if the last claim found at least one.
         """
         if any(claim.outcome == "gone" for claim in met) and not await self._may_hide_messages():
-            several, receiver = await self._receiver_parameter(receivers)
+            many_receivers, receiver = await self._receiver_parameter(receivers)
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
-            orphaned = await self._transaction.fetch_all(discard_sql.FIND_ORPHANED[several], parameters)
-            await self._discard(discard_sql.DISCARD_ORPHANED, orphaned)
+            orphaned = await self._transaction.fetch_all(
+                discard_sql.find_orphaned(many_receivers=many_receivers), parameters
+            )
+            await self._discard(discard_sql.discard_orphaned, orphaned)
         return await self._discard_expired(await self._find_expired(receivers))
 
     async def _find_expired(self, receivers: list[str]) -> list[Row]:
@@ -496,25 +499,25 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         One index has all expired deliveries, and another has those of the receivers. Either may have far more, so both
         are searched with a growing limit until one search is complete.
         """
-        several, receiver = await self._receiver_parameter(receivers)
-        searches = [(outcomes.SEARCH_OWN[several], receiver)]
+        many_receivers, receiver = await self._receiver_parameter(receivers)
+        searches = [(outcomes.search_own(many_receivers=many_receivers), receiver)]
         if await self._is_single_server():
             searches.insert(0, (outcomes.SEARCH_EXPIRED, receivers))
         limit = _FIRST_SEARCH_LIMIT
         while True:
             for statement, receiver in searches:
                 parameters = {"receiver": receiver, "limit": limit, "wanted": _SWEEP_LIMIT}
-                ((examined, *columns),) = await self._transaction.fetch_all(statement, parameters)
-                found = [*zip(*columns, strict=True)] if columns[0] else []
+                ((examined, names, ids, tokens),) = await self._transaction.fetch_all(statement, parameters)
+                found = [*zip(names, ids, tokens, strict=True)] if names else []
                 if examined < limit or len(found) == _SWEEP_LIMIT:
                     return found
             limit *= 4
 
     async def _bury_exhausted(self, receivers: list[str], wanted: int, max_attempts: int) -> None:
         """Dead-letter deliveries that have no attempts left, until `wanted` claimable deliveries are found."""
-        several, receiver = await self._receiver_parameter(receivers)
+        many_receivers, receiver = await self._receiver_parameter(receivers)
         parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT, "wanted": wanted, "max_attempts": max_attempts}
-        await self._transaction.execute(claim_sql.BURY_EXHAUSTED[several], parameters)
+        await self._transaction.execute(claim_sql.bury_exhausted(many_receivers=many_receivers), parameters)
 
     async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
         return (await self._load_writer()).bind_receivers(receivers)
@@ -548,7 +551,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             if await self._transaction.execute(ack_sql.ACK_ONE, settle_sql.lease(group[0])):
                 return [(group[0].receiver, group[0].message.id)]
         elif all(delivery.key is None and delivery.message.to_node for delivery in group):
-            held = await self._on_leases(ack_sql.ACK_UNKEYED, group)
+            held = await self._on_leases(ack_sql.ack_unkeyed, group)
         if len(held) < len(group):
             held += await self._acknowledge_keyed(group)
         return held
@@ -556,7 +559,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def _acknowledge_keyed(self, group: list[Delivery]) -> list[Row]:
         # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
         self._transaction.require_transaction()
-        held = await self._on_leases(ack_sql.ACK, group)
+        held = await self._on_leases(ack_sql.ack, group)
         await self._advance(settle_sql.heads(held))
         return held
 
@@ -585,13 +588,14 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             await self._writer.record_results(kept, result)
         if len(held) == len(group):
             return held
-        before = await self._on_leases(outcomes.ANSWERED, group, result=result)
-        if other := next((row for row in before if not row[2]), None):
-            error = ConflictError(f"message {other[1]!r} to {other[0]!r} was acknowledged with another result")
-            raise self._transaction.fail(error)
+        before = await self._on_leases(outcomes.select_answered, group, result=result)
+        for receiver, message_id, is_same in before:
+            if not is_same:
+                error = ConflictError(f"message {message_id!r} to {receiver!r} was acknowledged with another result")
+                raise self._transaction.fail(error)
         return before
 
-    async def _discard(self, forms: settle_sql.ByReceivers, claims: list[Row]) -> list[Row]:
+    async def _discard(self, build: ByReceivers, claims: list[Row]) -> list[Row]:
         """Remove deliveries with a `discard_sql` statement, unblock their ordering groups, and return the removed rows.
 
         Each item of `claims` is a (receiver, message id, token) tuple. This method never waits for a lock.
@@ -600,7 +604,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             return []
         # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
         self._transaction.require_transaction()
-        removed = await self._for_claims(forms, claims)
+        removed = await self._for_claims(build, claims)
         await self._advance(settle_sql.heads(removed))
         return removed
 
@@ -610,25 +614,25 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             return 0
         # Use a transaction, so that existing outcome rows stay locked until they are replaced.
         self._transaction.require_transaction()
-        claims = await self._for_claims(outcomes.WRITABLE, claims)
+        claims = await self._for_claims(outcomes.lock_writable, claims)
         tenant_columns: list[str] = await self._fetch_value(outcomes.TENANT_COLUMNS) or []
-        sources = await self._for_claims(outcomes.DELIVERIES_AS_JSON, claims) if tenant_columns else []
-        removed = await self._discard(discard_sql.DISCARD_EXPIRED, claims)
+        sources = await self._for_claims(outcomes.select_as_json, claims) if tenant_columns else []
+        removed = await self._discard(discard_sql.discard_expired, claims)
         if not removed:
             return 0
         parameters = outcomes.of_removed(removed)
         if tenant_columns:
-            as_json = {row[:2]: row[2] for row in sources}
-            parameters["delivery"] = [as_json[row[:2]] for row in removed]
+            as_json = {(receiver, message_id): delivery for receiver, message_id, delivery in sources}
+            parameters["delivery"] = [as_json[receiver, message_id] for receiver, message_id, *_ in removed]
         return await self._transaction.execute(outcomes.build_keep(*tenant_columns), parameters)
 
-    async def _for_claims(self, forms: settle_sql.ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
+    async def _for_claims(self, build: ByReceivers, claims: list[Row], **parameters: object) -> list[Row]:
         """Run a statement once for all `claims`, or once per receiver in a distributed database."""
         rows: list[Row] = []
         for group in await self._combine(_split_by_receiver(claims)):
-            several, receiver = await self._receiver_parameter([claim[0] for claim in group])
-            arrays = settle_sql.claim_arrays(group)
-            rows += await self._transaction.fetch_all(forms[several], {**arrays, **parameters, "receiver": receiver})
+            many_receivers, receiver = await self._receiver_parameter([name for name, *_ in group])
+            values = {**settle_sql.claim_arrays(group), **parameters, "receiver": receiver}
+            rows += await self._transaction.fetch_all(build(many_receivers=many_receivers), values)
         return rows
 
     async def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
@@ -675,8 +679,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
     async def _follow(self, heads: list[Any]) -> None:
         """Unblock the next delivery in each ordering group whose first delivery was removed."""
-        if heads[0] is not None:
-            await self._advance(list(zip(*heads, strict=True)))
+        receivers, keys, numbers = heads
+        if receivers is not None:
+            await self._advance(list(zip(receivers, keys, numbers, strict=True)))
 
     async def _advance(self, heads: list[tuple[str, str, int]]) -> None:
         """Unblock the next delivery in each ordering group whose first delivery was removed.
@@ -685,19 +690,18 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         """
         for group in await self._combine(_split_by_receiver(heads)):
             receivers, keys, numbers = map(list, zip(*group, strict=True))
-            several = receivers[0] != receivers[-1]
-            parameters = {"receiver": receivers if several else receivers[0], "key": keys, "seq": numbers}
-            await self._transaction.execute(settle_sql.ADVANCE[several], parameters)
+            many_receivers = receivers[0] != receivers[-1]
+            parameters = {"receiver": receivers if many_receivers else receivers[0], "key": keys, "seq": numbers}
+            await self._transaction.execute(settle_sql.advance(many_receivers=many_receivers), parameters)
 
-    async def _on_leases(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
+    async def _on_leases(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
         """Run the single-receiver or the multi-receiver variant of a statement on the leased deliveries in `group`."""
-        return await self._transaction.fetch_all(
-            forms[settle_sql.of_several(group)], {**settle_sql.leases(group), **parameters}
-        )
+        statement = build(many_receivers=settle_sql.has_many_receivers(group))
+        return await self._transaction.fetch_all(statement, {**settle_sql.leases(group), **parameters})
 
-    async def _settle(self, forms: settle_sql.ByReceivers, group: list[Delivery], **parameters: object) -> None:
+    async def _settle(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> None:
         await self._count_batch_attempts(group)
-        self._check_settled(await self._on_leases(forms, group, **parameters), group)
+        self._check_settled(await self._on_leases(build, group, **parameters), group)
 
     async def _count_batch_attempts(self, group: list[Delivery]) -> None:
         """Store the attempt counts of those deliveries in `group` that a handler received in a batch."""
@@ -705,7 +709,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         if call is None or call.is_counted:
             return
         if own := [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]:
-            await self._on_leases(batches_sql.COUNT_ATTEMPTS, own, attempts=[delivery.attempts for delivery in own])
+            await self._on_leases(batches_sql.count_attempts, own, attempts=[delivery.attempts for delivery in own])
 
     def _check_settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise if any lease was lost.
@@ -726,7 +730,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                 (delivery for delivery in group if (delivery.receiver, delivery.message.id) not in names), group[0]
             )
             number = len(group) - len(held)
-            described = f"message {lost.message.id!r} to {lost.receiver!r}" + (f" and {number - 1} more" * (number > 1))
+            described = f"message {lost.message.id!r} to {lost.receiver!r}"
+            if number > 1:
+                described += f" and {number - 1} more"
             raise self._transaction.fail(
                 ConflictError(
                     f"{number} of {len(group)} leases are not held ({described}): the leases expired, another worker "
@@ -742,21 +748,24 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
             if stored is None:
                 return []
-            parameters = {"message_id": message_id, "after": position[0] if position else "", "limit": number}
+            (stored_at,) = stored
+            (after,) = position or ("",)
+            parameters = {"message_id": message_id, "after": after, "limit": number}
             # Query the unsettled deliveries before the settled deliveries. In the opposite order, both queries would
             # miss a delivery that is settled between them.
             rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
-            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored[0]})
-            return [row for _, row in sorted({row[0]: row for row in rows}.items())][:number]
+            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored_at})
+            latest = {receiver: (receiver, *outcome) for receiver, *outcome in rows}
+            return sorted(latest.values())[:number]
 
         return AsyncPaginator(fetch, lambda rows: starmap(Result, rows))
 
     def _paginate_dead(self, receiver: str | None) -> AsyncPaginator[Delivery]:
-        forms = backlog_sql.DEAD_OF_ALL if receiver is None else backlog_sql.DEAD
-        return self._in_order(forms, receiver, 0, claim_sql.read_delivery)
+        build = partial(backlog_sql.list_dead, of_one=receiver is not None)
+        return self._in_order(build, receiver, 0, claim_sql.read_delivery)
 
     def _in_order(
-        self, forms: backlog_sql.Listed, receiver: str | None, begin: int, read: Callable[[Row], Delivery]
+        self, build: Callable[..., Statement], receiver: str | None, begin: int, read: Callable[[Row], Delivery]
     ) -> AsyncPaginator[Delivery]:
         """Return a paginator that starts after sequence number `begin` and skips deliveries of deleted messages."""
         if receiver is not None:
@@ -768,11 +777,11 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             omits_orphans = False
             while (remaining := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": remaining}
-                rows = await self._with_messages(forms[omits_orphans], parameters)
+                rows = await self._with_messages(build(omits_orphans=omits_orphans), parameters)
                 listed += filter(claim_sql.has_message, rows)
                 if len(rows) < remaining:
                     break
-                name, seq = backlog_sql.place(rows[-1])
+                name, seq = claim_sql.read_position(rows[-1])
                 # Some deliveries were dropped from the page because their messages no longer exist. Many more such
                 # deliveries may follow, so let the server filter them out from now on. A distributed database does not
                 # support that filter.
@@ -780,7 +789,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
                     omits_orphans = await self._is_single_server()
             return listed
 
-        return AsyncPaginator(fetch, lambda rows: map(read, rows), backlog_sql.place, (str, int))
+        return AsyncPaginator(fetch, lambda rows: map(read, rows), claim_sql.read_position, (str, int))
 
     async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
         """Fetch deliveries with their messages.
@@ -793,7 +802,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     async def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
         """Fetch the messages with the given ids, and add them to the rows of their deliveries."""
         if lacking:
-            messages = await self._writer.fetch_messages(lacking, {row[0] for row in rows})
+            messages = await self._writer.fetch_messages(lacking, {receiver for receiver, *_ in rows})
             return claim_sql.with_messages(rows, messages)
         return rows
 

@@ -105,7 +105,7 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
     async def _conflict(self, key: str, expected: int) -> ConflictError:
         """Build the `ConflictError` for an entry that does not have the expected version."""
         row = await self._transaction.fetch_one(self._statements.version, {"key": key})
-        actual = 0 if row is None else row[0]
+        (actual,) = row or (0,)
         stored = "there is no such entry" if row is None else f"it has version {actual}"
         wanted = f"version {expected} of {self._statements.name} {key!r} was expected"
         if not expected:
@@ -128,7 +128,10 @@ class AsyncExpiringRepository(AsyncEntryRepository[M]):
         async def fetch(after: Position | None, limit: int) -> list[Row]:
             # The page starts at the smallest string that sorts after the previous page's last key. That string is the
             # key followed by U+0001, because PostgreSQL strings cannot contain NUL.
-            start = prefix if after is None else max(prefix, f"{after[0]}\x01")
+            start = prefix
+            if after is not None:
+                (last_key,) = after
+                start = max(prefix, f"{last_key}\x01")
             return await self._transaction.fetch_all(self._statements.page, {**whole, "start": start, "limit": limit})
 
         return AsyncPaginator(fetch, self._statements.load.many)

@@ -34,12 +34,16 @@ class AsyncMaintenance(AsyncDeliveryQueue):
 
     async def remove_abandoned(self, after: Row) -> Row | None:
         """Delete orphaned dead letters after a (receiver, seq), and return where to continue, or None at the end."""
-        parameters = {"receiver": after[0], "seq": after[1], "limit": retention_sql.STEP}
+        receiver, seq = after
+        parameters = {"receiver": receiver, "seq": seq, "limit": retention_sql.STEP}
         rows = await self._transaction.fetch_all(await self._choose_variant(discard_sql.FIND_ABANDONED), parameters)
-        abandoned = [row[:3] for row in rows if row[-1]]
+        abandoned = [(name, message_id, token) for name, message_id, token, _, is_abandoned in rows if is_abandoned]
         if abandoned and not await self._may_hide_messages():
-            await self._discard(discard_sql.DISCARD_ORPHANED, abandoned)
-        return (rows[-1][0], rows[-1][3]) if len(rows) == retention_sql.STEP else None
+            await self._discard(discard_sql.discard_orphaned, abandoned)
+        if len(rows) < retention_sql.STEP:
+            return None
+        receiver, _, _, seq, _ = rows[-1]
+        return receiver, seq
 
     async def remove_expired(self) -> tuple[int, bool]:
         """Delete expired deliveries, and return their number and whether more may remain."""
@@ -49,7 +53,7 @@ class AsyncMaintenance(AsyncDeliveryQueue):
 
     async def remove_orphaned_results(self) -> bool:
         """Delete results whose messages no longer exist, and return whether more may remain."""
-        ids = [row[0] for row in await self._transaction.fetch_all(await self._choose_variant(outcomes.SOME))]
+        ids = [key for (key,) in await self._transaction.fetch_all(await self._choose_variant(outcomes.SOME))]
         if not ids:
             return False
         ((now, stored),) = await self._transaction.fetch_all(outcomes.STORED, {"id": ids})
@@ -71,7 +75,7 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         parameters = {**after._asdict(), "before": before, "limit": limit, "step": retention_sql.STEP}
         parameters["result_age"] = result_age
         ((deleted, tried, *last),) = await self._transaction.fetch_all(await self._choose_variant(PURGE), parameters)
-        return deleted, tried, None if last[0] is None else MessagePosition(*last)
+        return deleted, tried, None if last == [None, None, None] else MessagePosition(*last)
 
     async def purge(self, before: int, limit: int) -> int:
         """Delete up to `limit` old messages that no other transaction has locked, and return how many were deleted.

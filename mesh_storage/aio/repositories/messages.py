@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Iterable
 from datetime import datetime
-from operator import itemgetter
+from functools import partial
 from typing import Any, cast
 
 from mesh_storage.aio.repositories.base import AsyncPaginator
@@ -26,7 +26,7 @@ from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import mark_written
 from mesh_storage.orm.criteria_cache import Criterion
 from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
-from mesh_storage.postgres.statement import Parameters, Row
+from mesh_storage.postgres.statement import Parameters, Row, index_by_key
 from mesh_storage.tables import validation
 from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
 from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
@@ -235,7 +235,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             if queued == len(columns["id"]):
                 return queued
             stored = await self._check_same(columns)
-            unqueued = [(row[store_sql.TO_NODE], row[0]) for row in stored if not row[store_sql.QUEUED]]
+            unqueued = [(message.to_node, message.id) for message in stored if not message.queued]
             again = 0
             if unqueued:
                 self._transaction.connection.is_distributed = None  # `distribute` may have run since the last check.
@@ -294,8 +294,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         if ids is not None:
             parameters["id"] = checked = self._statements.check_key.column(validation.many("ids", ids))
         acknowledged = await self._ack_current_deliveries(checked, [receiver]) if validation.flag("held", held) else 0
-        by_id = ids is not None
-        return await self._cancel_by(delete_sql.CANCEL[by_id, held], parameters, [receiver]) + acknowledged
+        statement = delete_sql.cancel(by_id=ids is not None, held=held)
+        return await self._cancel_by(statement, parameters, [receiver]) + acknowledged
 
     async def withdraw(self, message_id: str) -> int:
         """Cancel a message's due, delayed and waiting deliveries for all receivers, and return how many were cancelled.
@@ -383,22 +383,22 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             last row.
             """
             nonlocal by_receiver
-            begins = after is None or (not newest_first and after[0] < parameters["time"])
-            start = {} if after is None or begins else dict(zip(store_sql.START, after, strict=False))
-            has_start = not (newest_first and begins)
+            start = dict(zip(store_sql.START, after or (), strict=False))
+            if start and not newest_first and start["time"] < parameters["time"]:
+                start = {}  # The cursor lies before `since`.
+            build = partial(listing.page, newest_first=newest_first, has_start=bool(start) or not newest_first)
             by_receiver = "receiver" in start
             if not by_receiver:
-                page = listing.pages[by_receiver, newest_first, has_start]
-                rows = await self._transaction.fetch_all(page, {**parameters, **start, "limit": limit + 1})
-                if len(set(map(itemgetter(0), rows))) == len(rows):
+                values = {**parameters, **start, "limit": limit + 1}
+                rows = await self._transaction.fetch_all(build(by_receiver=False), values)
+                if len(index_by_key(rows)) == len(rows):
                     return rows[:limit]
                 by_receiver = True
-            page = listing.pages[by_receiver, newest_first, has_start]
-            return await self._transaction.fetch_all(page, {"receiver": None, **parameters, **start, "limit": limit})
+            values = {"receiver": None, **parameters, **start, "limit": limit}
+            return await self._transaction.fetch_all(build(by_receiver=True), values)
 
         def place(row: Row) -> Position:
-            position: Position = store_sql.PLACE[by_receiver](row)
-            return position
+            return store_sql.read_position(row, by_receiver=by_receiver)
 
         return AsyncPaginator(fetch, MESSAGES.load.many, place, (int, str), (int, str, str))
 
@@ -424,8 +424,8 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
                 stored = MESSAGES.load.of_values(stored_row)
                 if not store_sql.is_same(stored, values):
                     raise AlreadyExistsError(f"a different message with id {message.id!r} exists")
-                queued = queued or stored_row[store_sql.QUEUED]
-                if sending is None or stored_row[store_sql.QUEUED]:
+                queued = queued or bool(stored.queued)
+                if sending is None or stored.queued:
                     row = (stored.timestamp, stored.created_at)
                 else:
                     row = await self._writer.send_stored(key, sending)
@@ -459,21 +459,20 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
             )
         return ConflictError(f"{subject} is being stored and deleted concurrently", retryable=True)
 
-    async def _check_same(self, columns: dict[str, list[Any]]) -> list[Row]:
-        """Return the rows that already exist, after checking that each is identical to the given message."""
+    async def _check_same(self, columns: dict[str, list[Any]]) -> list[Message]:
+        """Return the messages that already exist, after checking that each is identical to the given message."""
         by_id = dict(zip(columns["id"], zip(*columns.values(), strict=True), strict=True))
         other_receivers: set[str] = set()
-        same: list[Row] = []
-        rows = await self._writer.fetch_digests(columns)
-        for row, stored in zip(rows, MESSAGES.load.many(rows), strict=True):
+        same: list[Message] = []
+        for stored in MESSAGES.load.many(await self._writer.fetch_digests(columns)):
             values = dict(zip(store_sql.CHECKS, by_id[stored.id], strict=True))
             if stored.to_node != values["to_node"]:
                 other_receivers.add(stored.id)
             elif store_sql.is_same(stored, values):
-                same.append(row)
+                same.append(stored)
             else:
                 raise self._transaction.fail(AlreadyExistsError(f"a different message with id {stored.id!r} exists"))
-        other_receivers.difference_update(row[0] for row in same)
+        other_receivers.difference_update(stored.id for stored in same)
         if other_receivers and await self._writer.has_unique_ids():
             raise self._transaction.fail(
                 AlreadyExistsError(f"a different message with id {min(other_receivers)!r} exists")
@@ -487,7 +486,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
         place: KeysetPosition | None = None
         while True:
             rows = await self._transaction.fetch_all(*listing.page(place, MAX_ROWS))
-            deleted += await self.delete_many([row[0] for row in rows])
+            deleted += await self.delete_many([message_id for message_id, *_ in rows])
             if len(rows) < MAX_ROWS:
                 return deleted
             place = listing.place(rows[-1])

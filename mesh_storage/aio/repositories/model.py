@@ -144,9 +144,7 @@ class AsyncModelRepository(Generic[M]):
         model = self._model
         given = validation.many("keys", keys)
         is_composite = len(model.keys) > 1
-        whole: builtins.list[Any] = [
-            key if is_composite and issubclass(key.__class__, tuple) else (key,) for key in given
-        ]
+        whole: builtins.list[Any] = [key if is_composite and isinstance(key, tuple) else (key,) for key in given]
         for key in whole:
             model.key(key)
         listing = Listing(model, [model.has_any_key(whole)], None, is_paged=False) if whole else None

@@ -27,8 +27,8 @@ class AsyncNodeCleanup(AsyncDeliveryQueue):
             await self._transaction.execute(await self._choose_variant(variants), parameters)
         await self._ack_current_deliveries(None, {*unused})
         for group in await self._combine([[key] for key in unused]):
-            several, receiver = await self._receiver_parameter(group)
-            await self._cancel_by(delete_sql.CANCEL_ALL[several], {"receiver": receiver}, group)
+            many_receivers, receiver = await self._receiver_parameter(group)
+            await self._cancel_by(delete_sql.cancel_all(many_receivers=many_receivers), {"receiver": receiver}, group)
 
     async def _find_unused(self, keys: set[str]) -> list[str]:
         return [key for (key,) in await self._transaction.fetch_all(removal_sql.UNUSED_KEYS, {"id": sorted(keys)})]

@@ -148,7 +148,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
             raise InvalidInputError("node_ids must be ids, not nodes; pass node.id", field="node_ids")
         wanted = {validation.text("node_ids", node_id) for node_id in given}
         locked = await self._transaction.fetch_all(removal_sql.LOCK_NODES, {"id": [*wanted]})
-        names = {row[0]: row[1] for row in locked}
+        names = {node_id: name for node_id, name, *_ in locked}
         if not names:
             return 0
         if not self._path(DELETES).is_direct or self._transaction.has_session_objects:
@@ -177,9 +177,10 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         self._transaction.require_transaction()
         await self._transaction.fetch_all(*preparer.sql.lock_keys(names))
         stored = await self.list(Node.name.in_(names), order_by="name")
-        for name, count in Counter(node.name for node in stored).most_common(1):
-            if count > 1:
-                raise ConflictError(f"more than one Node is named {name!r}; omit `by` to match by mesh and name")
+        counts = Counter(node.name for node in stored)
+        if len(counts) < len(stored):
+            name = max(counts, key=counts.__getitem__)
+            raise ConflictError(f"more than one Node is named {name!r}; omit `by` to match by mesh and name")
         return keys, False
 
     @reads
@@ -316,7 +317,9 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         async for rows, loaded in self._batches(listing, (), size):
             nodes = [*loaded]
-            if rows and rows[0][0] is nodes[0]:  # The nodes were loaded through a Session, without their states.
+            if rows and any(
+                column is nodes[0] for column in rows[0]
+            ):  # The nodes were loaded through a Session, without their states.
                 names = [node.name for node in nodes]
                 ambiguous = await read_in_session(self._transaction, self._model, ambiguous_names, names)
                 keys = [*(node.id for node in nodes), *(name for name in names if name not in ambiguous)]

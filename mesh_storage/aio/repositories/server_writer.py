@@ -30,10 +30,10 @@ class AsyncServerWriter(AsyncWriter):
         return await self._count(store.STORE_MANY, store.arrays(columns))
 
     async def send(self, values: Parameters, options: Parameters) -> Row | None:
-        keyed = "key" in options
         to_others = options["receivers"] != [values["to_node"]]
+        statement = enqueue.send(keyed="key" in options, to_others=to_others)
         try:
-            rows = await self._transaction.fetch_all(enqueue.SEND[keyed, to_others], {**values, **options})
+            rows = await self._transaction.fetch_all(statement, {**values, **options})
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue.NO_SUCH_KEY:
                 raise other_receivers_error() from error
@@ -41,7 +41,7 @@ class AsyncServerWriter(AsyncWriter):
         return rows[0] if rows else None
 
     async def send_stored(self, values: Parameters, options: Parameters) -> Row | None:
-        return await self._transaction.fetch_one(enqueue.QUEUE["key" in options], {**values, **options})
+        return await self._transaction.fetch_one(enqueue.send_stored(keyed="key" in options), {**values, **options})
 
     async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
         order = [positions[message_id] for message_id in columns["id"]]
@@ -76,7 +76,7 @@ class AsyncServerWriter(AsyncWriter):
         return [[*chain.from_iterable(by_receiver)]]
 
     def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
-        return settle.SEVERAL_RECEIVERS, receivers
+        return True, receivers
 
     async def _count(self, statement: Statement, parameters: Parameters) -> int:
         ((count,),) = await self._transaction.fetch_all(statement, parameters)

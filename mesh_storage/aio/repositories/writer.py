@@ -29,11 +29,11 @@ class AsyncWriter(Protocol):
         ...
 
     async def send(self, values: Parameters, options: Parameters) -> Row | None:
-        """Store and queue a message, and return the row of `enqueue.SEND`."""
+        """Store and queue a message, and return the row of `enqueue.send`."""
         ...
 
     async def send_stored(self, values: Parameters, options: Parameters) -> Row | None:
-        """Queue a stored message, and return the row of `enqueue.QUEUE`."""
+        """Queue a stored message, and return the row of `enqueue.send_stored`."""
         ...
 
     async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
@@ -73,7 +73,7 @@ class AsyncWriter(Protocol):
         ...
 
     def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
-        """Return whether a statement takes its multi-receiver variant, and the value of its `receiver` parameter."""
+        """Return `many_receivers` for a statement, and the value of its `receiver` parameter."""
         ...
 
 

@@ -108,8 +108,9 @@ def iterate_pages(page: Callable[..., Page[T]], *arguments: Any, **options: Any)
 
 def warn(options: argparse.Namespace, *warnings: str) -> None:
     """Print warnings to stderr, unless the output is JSON."""
-    for warning in () if options.json else warnings:
-        show(f"mesh-storage: warning: {warning}", error=True)
+    if not options.json:
+        for warning in warnings:
+            show(f"mesh-storage: warning: {warning}", error=True)
 
 
 def counted(number: int, noun: str) -> str:

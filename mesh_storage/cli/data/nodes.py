@@ -31,7 +31,7 @@ _COLUMNS: dict[str, str | Callable[[Item], object]] = {
     "ADDRESS": "ip_address",
     "PORT": "port",
     "STATUS": "status",
-    "LAST HEARTBEAT": lambda item: cell(item["last_seen"] or "never") + " (lost)" * item["lost"],
+    "LAST HEARTBEAT": lambda item: cell(item["last_seen"] or "never") + (" (lost)" if item["lost"] else ""),
 }
 
 

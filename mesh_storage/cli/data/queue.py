@@ -61,7 +61,9 @@ def add_node_names(storage: MeshStorage, items: Iterable[Item]) -> Iterator[Item
 
 def _point_out_ids(options: argparse.Namespace, storage: MeshStorage, *states: str) -> None:
     """If the receiver is a node's name, report the deliveries in these states that are addressed to the node's id."""
-    for node in storage.nodes.list(Node.name == options.receiver, load=[Node.mesh]) if options.receiver else ():
+    if not options.receiver:
+        return
+    for node in storage.nodes.list(Node.name == options.receiver, load=[Node.mesh]):
         backlog = storage.messages.backlog(node.id)
         if count := sum(getattr(backlog, state) for state in states):
             place = "" if node.mesh is None else f" in mesh {node.mesh.name!r}"
@@ -126,7 +128,7 @@ def _show(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     if options.json:
         encoded = b64encode(message.content).decode()
         return Exit.OK, fields | {"content": content, "content_base64": encoded, "results": results["items"]}, ""
-    head = table(None, [row for row in fields.items() if row[1] is not None])
+    head = table(None, [(name, value) for name, value in fields.items() if value is not None])
     return Exit.OK, {}, f"{head}\n\n{results_text}\n\nContent ({counted(len(message.content), 'byte')}):\n{content}"
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 from mesh_storage.messaging.sql.common import (
     LANES_ARE_LOCKED,
     lock_lanes,
     statement,
 )
 from mesh_storage.messaging.sql.outcomes import insert_outcomes
-from mesh_storage.messaging.sql.settle import IS_HELD, SET_ATTEMPTS, is_of_lease, lease_rows, match_one
+from mesh_storage.messaging.sql.settle import IS_HELD, SET_ATTEMPTS, join_leases, match_one
 from mesh_storage.postgres.statement import Plan, Statement
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 
@@ -19,7 +21,7 @@ def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = No
     Args:
         held: The USING and WHERE clauses that find the deliveries whose leases are still held.
         lanes: The query that locks their ordering groups. The rows then also have the key and the sequence number, for
-            `settle.ADVANCE`. Without it, a delivery that has an ordering key is skipped.
+            `settle.advance`. Without it, a delivery that has an ordering key is skipped.
         result: An expression for the result to record, unless it is NULL. A Citus coordinator cannot route this form.
         returns: Whether to return rows, which adds a tenth to the time for a single delivery.
     """
@@ -27,7 +29,9 @@ def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = No
     # The cast keeps a prepared statement valid when `distribute` changes the column's type.
     columns = "CAST(d.receiver AS text), d.message_id" + (", d.key, d.seq" if lanes else "")
     may_remove = LANES_ARE_LOCKED if lanes else "d.key IS NULL"
-    sql = f"DELETE FROM mesh_deliveries AS d {held} AND {may_remove}" + f" RETURNING {columns}" * returns
+    sql = f"DELETE FROM mesh_deliveries AS d {held} AND {may_remove}"
+    if returns:
+        sql += f" RETURNING {columns}"
     if result is not None:
         record = insert_outcomes(CLOCK_TIMESTAMP).render_select(
             "removed WHERE result IS NOT NULL", "receiver", "message_id", "token", "result", state="'done'"
@@ -37,40 +41,56 @@ def _acknowledge(held: str, *, lanes: str | None = None, result: str | None = No
     return f"WITH {', '.join(ctes)} {sql}" if ctes else sql
 
 
-def _match_many(*more: str, several: bool) -> str:
-    return f"USING {lease_rows(*more, several=several)} WHERE {is_of_lease(several=several)} AND {IS_HELD}"
+def _match_many(*more: str, many_receivers: bool) -> str:
+    return f"USING {join_leases(*more, many_receivers=many_receivers)} AND {IS_HELD}"
 
 
-def _lock_lanes(*, several: bool) -> str:
+def _lock_lanes(*, many_receivers: bool) -> str:
     """Return the query that locks the ordering groups of leased deliveries before they are removed.
 
     It waits for any transaction that is adding a delivery to one of these groups, so the next statement sees it.
     """
-    held = f"mesh_deliveries AS d, {lease_rows(several=several)} WHERE {is_of_lease(several=several)} AND {IS_HELD}"
-    return lock_lanes(held, several=several)
+    held = f"mesh_deliveries AS d, {join_leases(many_receivers=many_receivers)} AND {IS_HELD}"
+    return lock_lanes(held, many_receivers=many_receivers)
 
 
-ACK = {
-    several: statement(_acknowledge(_match_many(several=several), lanes=_lock_lanes(several=several)))
-    for several in (False, True)
-}
-"""Deletes leased deliveries, with or without an ordering key."""
+@cache
+def ack(*, many_receivers: bool) -> Statement:
+    """Return the statement that deletes leased deliveries, with or without an ordering key."""
+    return statement(
+        _acknowledge(_match_many(many_receivers=many_receivers), lanes=_lock_lanes(many_receivers=many_receivers))
+    )
+
+
 ACK_WITH_RESULTS = statement(
-    _acknowledge(_match_many("content", several=True), lanes=_lock_lanes(several=True), result="lease.content")
+    _acknowledge(
+        _match_many("content", many_receivers=True), lanes=_lock_lanes(many_receivers=True), result="lease.content"
+    )
 )
-"""Like `ACK`, and records each `content` that is not NULL as its delivery's result."""
+"""Like `ack`, and records each `content` that is not NULL as its delivery's result."""
+
 
 # These special forms skip deliveries with an ordering key. In benchmarks/queue_forms.py, the next more general form
-# takes 1.4 times as long as `ACK_UNKEYED`, 1.5 times as `ACK_ONE`, and 1.8 times as `ACK_ONE_WITH_RESULT`.
-ACK_UNKEYED = {several: statement(_acknowledge(_match_many(several=several))) for several in (False, True)}
+# takes 1.4 times as long as `ack_unkeyed`, 1.5 times as `ACK_ONE`, and 1.8 times as `ACK_ONE_WITH_RESULT`.
+@cache
+def ack_unkeyed(*, many_receivers: bool) -> Statement:
+    return statement(_acknowledge(_match_many(many_receivers=many_receivers)))
+
+
 _ONE = f"WHERE {match_one()}"
 ACK_ONE = statement(_acknowledge(_ONE, returns=False), plan=Plan.ONE_ROW)
 ACK_ONE_WITH_RESULT = statement(_acknowledge(_ONE, result="CAST(:result AS bytea)"))
 
 
 # Two separate statements take 1.3 times as long.
-def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
-    following = match_one("next_", receiver=":next_receiver" if several else ":receiver")
+@cache
+def ack_and_attempt(*, many_receivers: bool, next_first: bool) -> Statement:
+    """Return the statement that acknowledges one delivery and increments the attempt count of the next one.
+
+    It returns the row count of each operation. The server locks the two rows in the order in which their counts are
+    selected. If `next_first` is True, the next delivery is locked first.
+    """
+    following = match_one("next_", receiver=":next_receiver" if many_receivers else ":receiver")
     counts = ["(SELECT count(*) FROM acknowledged)", "(SELECT count(*) FROM next)"]
     return statement(
         f"""
@@ -78,15 +98,3 @@ def _ack_and_attempt(*, several: bool, next_first: bool) -> Statement:
         SELECT {", ".join(reversed(counts) if next_first else counts)}
         """,
     )
-
-
-ACK_AND_ATTEMPT = {
-    (several, next_first): _ack_and_attempt(several=several, next_first=next_first)
-    for several in (False, True)
-    for next_first in (False, True)
-}
-"""Acknowledges one delivery and increments the attempt count of the next delivery.
-
-The statement returns the row count of each operation. The server locks the two rows in the order in which their counts
-are selected. If `next_first` is True, the next delivery is locked first.
-"""

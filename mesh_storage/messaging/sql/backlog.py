@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias, get_args
+from functools import cache
+from typing import get_args
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.claim import (
@@ -27,14 +28,8 @@ from mesh_storage.tables import validation
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
 from mesh_storage.tables.validation import INT64_MAX, INT64_MIN
 
-Listed: TypeAlias = dict[bool, Statement]
-"""A dict with two versions of a SQL statement that lists deliveries.
-
-The statement under the key True omits deliveries whose message was deleted. A distributed database supports only the
-statement under the key False.
-"""
-
-_WITH_MESSAGE = {False: "", True: f"AND {message_exists('d', several=True)}"}
+_HAS_MESSAGE = f"AND {message_exists('d', is_single_server=True)}"
+"""With `omits_orphans`, a listing leaves out the deliveries of deleted messages. Citus does not support that."""
 # A listing for all receivers does not join the messages, because Citus cannot look them up for the rows of a subquery.
 _NO_MESSAGE = ", ".join(["NULL"] * len(MESSAGES.names))
 _JOINED = f"LEFT JOIN LATERAL ({find_message(MESSAGE_COLUMNS, 'd.message_id', ':receiver')}) AS m ON true"
@@ -57,12 +52,12 @@ _STORED: dict[State | None, tuple[tuple[str, ...], str]] = {
 def _select_part(state: State | None, stored: str, also: str, *, of_one: bool, newest_first: bool) -> str:
     """Return the query for the next page of the deliveries that have one stored state."""
     _, by_time = _STORED[state]
-    comparison, order = _ORDER[newest_first]
+    comparison, order = ("<", "DESC") if newest_first else (">", "ASC")
     in_state = is_listed(stored) if of_one else f"{STATE_OF_LISTS} = {stored}"
     is_next = f"d.seq {comparison} :seq"
     is_wanted = f"{by_time} AND {HAS_EXPIRED} IS NOT TRUE {also}"
     rows = f"SELECT d.* FROM mesh_deliveries AS d WHERE {in_state} AND {is_next}"
-    in_order = f"ORDER BY {f'd.receiver {order}, ' * of_one}d.seq {order}"
+    in_order = f"ORDER BY d.receiver {order}, d.seq {order}" if of_one else f"ORDER BY d.seq {order}"
     if not of_one or stored != "'queued'" or state is None:
         return f"{rows} AND {is_wanted} {in_order} LIMIT :limit"
     # One index has a receiver's due or delayed deliveries, and another has the send order. They are sorted if there
@@ -89,16 +84,19 @@ def _select_part(state: State | None, stored: str, also: str, *, of_one: bool, n
     """
 
 
-def _open(state: State | None, also: str, *, of_one: bool, newest_first: bool) -> Statement:
+@cache
+def list_open(state: State | None, *, of_one: bool, newest_first: bool, omits_orphans: bool) -> Statement:
+    """Return the query for a page of the unacknowledged deliveries of one receiver, or of all receivers."""
     stored_states, _ = _STORED[state]
-    _, order = _ORDER[newest_first]
+    order = "DESC" if newest_first else "ASC"
+    also = _HAS_MESSAGE if omits_orphans else ""
     parts = " UNION ALL ".join(
         f"({_select_part(state, stored, also, of_one=of_one, newest_first=newest_first)})" for stored in stored_states
     )
     return statement(
         f"""
         SELECT {DELIVERY_COLUMNS}, {MESSAGE_COLUMNS if of_one else _NO_MESSAGE}, {_IS_DUE}
-        FROM (SELECT * FROM ({parts}) AS d ORDER BY d.seq {order} LIMIT :limit) AS d {_JOINED * of_one}
+        FROM (SELECT * FROM ({parts}) AS d ORDER BY d.seq {order} LIMIT :limit) AS d {_JOINED if of_one else ""}
         ORDER BY d.seq {order}
         """,
         # No index has the due or the delayed deliveries of all receivers in send order. Only statistics can tell
@@ -107,23 +105,11 @@ def _open(state: State | None, also: str, *, of_one: bool, newest_first: bool) -
     )
 
 
-_ORDER = {False: (">", "ASC"), True: ("<", "DESC")}
-_OPEN = {
-    (state, of_one, newest_first): {
-        skips: _open(state, also, of_one=of_one, newest_first=newest_first) for skips, also in _WITH_MESSAGE.items()
-    }
-    for state in _STORED
-    for of_one in (False, True)
-    for newest_first in (False, True)
-}
-
-
-def listing(state: State | None, *, of_one: bool, newest_first: bool) -> tuple[int, Listed]:
-    """Return the initial sequence number and the statements for a listing of unacknowledged deliveries."""
+def check_listing(state: State | None, *, newest_first: bool) -> int:
+    """Validate the arguments of a listing, and return the sequence number after which it starts."""
     if state is not None and state not in get_args(State):
         raise InvalidInputError(f"state must be None or one of {', '.join(get_args(State))}", field="state")
-    newest_first = validation.flag("newest_first", newest_first)
-    return INT64_MAX if newest_first else INT64_MIN, _OPEN[state, of_one, newest_first]
+    return INT64_MAX if validation.flag("newest_first", newest_first) else INT64_MIN
 
 
 def _redrive(condition: str) -> Statement:
@@ -136,12 +122,12 @@ def _redrive(condition: str) -> Statement:
                 ORDER BY message_id COLLATE "C"
             ) AS found CROSS JOIN LATERAL (
                 SELECT message_id FROM mesh_deliveries AS d
-                WHERE {is_delivery("found", "state = 'dead'", several=False)} FOR UPDATE
+                WHERE {is_delivery("found", "state = 'dead'", many_receivers=False)} FOR UPDATE
             ) AS locked
         ), redriven AS (
             UPDATE mesh_deliveries AS d
             SET state = 'queued', attempts = 0, reason = NULL, dead_at = NULL, available_at = dead.moment
-            FROM dead WHERE {is_delivery("dead", several=False)} RETURNING 1
+            FROM dead WHERE {is_delivery("dead", many_receivers=False)} RETURNING 1
         )
         SELECT count(*) FROM redriven
         """
@@ -152,16 +138,19 @@ REDRIVE_ALL = _redrive("state = 'dead' ORDER BY seq")
 REDRIVE = _redrive("message_id = ANY(:id)")
 
 
-def _dead(message: str, join: str, rest: str) -> Listed:
-    select = f"SELECT {DELIVERY_COLUMNS}, {message} FROM mesh_deliveries AS d {join} WHERE d.state = 'dead'"
-    return {
-        skips: statement(f"{select} {also} AND {rest} LIMIT :limit", plan=Plan.LISTING)
-        for skips, also in _WITH_MESSAGE.items()
-    }
-
-
-DEAD = _dead(MESSAGE_COLUMNS, _JOINED, "d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq")
-DEAD_OF_ALL = _dead(_NO_MESSAGE, "", "(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq")
+@cache
+def list_dead(*, of_one: bool, omits_orphans: bool) -> Statement:
+    """Return the query for a page of the dead-lettered deliveries of one receiver, or of all receivers."""
+    if of_one:
+        source = f"{MESSAGE_COLUMNS} FROM mesh_deliveries AS d {_JOINED}"
+        page = "d.receiver = :receiver AND d.seq > :seq ORDER BY d.seq"
+    else:
+        source = f"{_NO_MESSAGE} FROM mesh_deliveries AS d"
+        page = "(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq"
+    also = _HAS_MESSAGE if omits_orphans else ""
+    return statement(
+        f"SELECT {DELIVERY_COLUMNS}, {source} WHERE d.state = 'dead' {also} AND {page} LIMIT :limit", plan=Plan.LISTING
+    )
 
 
 def _backlog(*, of_one: bool) -> Statement:
@@ -169,7 +158,8 @@ def _backlog(*, of_one: bool) -> Statement:
     is_live = f"{HAS_EXPIRED} IS NOT TRUE"
 
     def scan(predicate: str, order: str) -> str:
-        return f"(SELECT * FROM mesh_deliveries WHERE {whose} AND {predicate} {f'ORDER BY {order}' * of_one}) AS d"
+        in_order = f"ORDER BY {order}" if of_one else ""
+        return f"(SELECT * FROM mesh_deliveries WHERE {whose} AND {predicate} {in_order}) AS d"
 
     keyed = scan("key IS NOT NULL", "key, seq")
     # The query has one CTE for each index that it reads. The current time comes from a CTE instead of a subquery,
@@ -219,17 +209,12 @@ BACKLOG_OF_ALL = _backlog(of_one=False)
 
 def read_open(row: Row) -> Delivery:
     state = row[DELIVERY.index("state")]
-    is_due = row[-1]
+    *_, is_due = row
     if state == "queued":
         state = "due" if is_due else "delayed"
     elif state == "leased" and is_due:
         state = "due"
     return read_delivery(row, state)
-
-
-def place(row: Row) -> tuple[str, int]:
-    """Return a row's receiver and sequence number, which form the sort key for dead-lettered deliveries."""
-    return row[0], row[len(DELIVERY) - 1]
 
 
 def read_backlog(row: Row) -> Backlog:

@@ -33,6 +33,8 @@ MESSAGES = TableStatements(Message)
 MESSAGES.select = Statement(find_message(MESSAGE_COLUMNS, ":key"), plan=Plan.ONE_ROW, key="text")
 MESSAGES.select_many = statement(find_messages(MESSAGE_COLUMNS, ids=":key"))
 DELIVERY = ("receiver", "attempts", "token", "available_at", "key", "reason", "dead_at", "state", "message_id", "seq")
+_RECEIVER = DELIVERY.index("receiver")
+_SEQ = DELIVERY.index("seq")
 _MESSAGE_ID = DELIVERY.index("message_id")
 _STATE = DELIVERY.index("state")
 _BEGIN = len(DELIVERY)
@@ -45,25 +47,27 @@ _CLAIMED_MESSAGE = MESSAGE_COLUMNS.replace(
 """The message columns that a claim selects. The content is NULL for deliveries that are not returned to the caller."""
 
 
-def message_exists(delivery: str, *, several: bool) -> str:
-    """Return the SQL condition that a delivery's message exists. `several` is False in a distributed database."""
-    return f"(({find_message('true', f'{delivery}.message_id', None if several else ':receiver')}) IS NOT NULL)"
+def message_exists(delivery: str, *, is_single_server: bool) -> str:
+    """Return the SQL condition that a delivery's message exists. On Citus, it must be addressed to `:receiver`."""
+    to_node = None if is_single_server else ":receiver"
+    return f"(({find_message('true', f'{delivery}.message_id', to_node)}) IS NOT NULL)"
 
 
-def first_of_each(condition: str, order: str, *, several: bool) -> str:
+def first_of_each(condition: str, order: str, *, many_receivers: bool) -> str:
     """Return the SQL that selects each receiver's first deliveries in the given order, up to `:limit` rows in total."""
     first = f"""
-        SELECT * FROM mesh_deliveries WHERE receiver = {"name" if several else ":receiver"} AND {condition}
+        SELECT * FROM mesh_deliveries WHERE receiver = {"name" if many_receivers else ":receiver"} AND {condition}
         ORDER BY {order} LIMIT :limit
     """
-    if several:
+    if many_receivers:
         return f"SELECT first.* FROM unnest(:receiver) AS name CROSS JOIN LATERAL ({first}) AS first LIMIT :limit"
     return first
 
 
-def _is_deliverable(delivery: str = "mesh_deliveries", *, several: bool) -> str:
+def _is_deliverable(delivery: str = "mesh_deliveries", *, is_single_server: bool) -> str:
     """Return the condition that a delivery has not expired and still has its message."""
-    return f"(expires_at <= statement_timestamp()) IS NOT TRUE AND {message_exists(delivery, several=several)}"
+    has_message = message_exists(delivery, is_single_server=is_single_server)
+    return f"(expires_at <= statement_timestamp()) IS NOT TRUE AND {has_message}"
 
 
 # A lease token is the current time in microseconds, or the previous token plus 1 if that is larger. A delivery's token
@@ -97,11 +101,11 @@ def _select_new_lease(clock: str, lease: str) -> str:
 
 # The message is joined on the receiver so that the statement stays within one shard. If the receiver is not the
 # message's `to_node`, the message is fetched separately by `MESSAGES_OF`.
-def _claim(due: str, *, several: bool) -> Statement:
+def _claim(due: str, *, many_receivers: bool) -> Statement:
     """Return the statement that claims the deliveries locked by the CTE `due` and selects their messages."""
-    message = find_message(MESSAGE_COLUMNS, "d.message_id", "d.receiver" if several else ":receiver")
+    message = find_message(MESSAGE_COLUMNS, "d.message_id", "d.receiver" if many_receivers else ":receiver")
     claimed = _lease_due(
-        is_delivery("due", several=several),
+        is_delivery("due", many_receivers=many_receivers),
         "d.expires_at <= due.moment AS has_expired, due.has_lapsed",
         counted="CASE WHEN attempts >= :max_attempts THEN 0 WHEN due.has_lapsed THEN :counted_again ELSE :counted END",
         is_exhausted=_IS_EXHAUSTED,
@@ -113,7 +117,7 @@ def _claim(due: str, *, several: bool) -> Statement:
         FROM claimed AS d LEFT JOIN LATERAL ({message}) AS m ON true
         ORDER BY d.due_at, d.seq
         """,
-        planned_by_length=several,
+        planned_by_length=many_receivers,
     )
 
 
@@ -142,12 +146,13 @@ def _claim_of_one(also: str = "") -> Statement:
             ) AS free LIMIT (SELECT :limit)
         )
         """,
-        several=False,
+        many_receivers=False,
     )
 
 
 # For one receiver, `CLAIM_OF_SEVERAL` takes 4 times as long (benchmarks/queue_forms.py).
 CLAIM = _claim_of_one()
+"""Leases the deliveries of one receiver that have been due the longest, and selects them with their messages."""
 AHEAD = 1000
 """The number of extra due deliveries, beyond `limit`, that a claim for several receivers scans. If that scan finds too
 few matches, the claim falls back to one index lookup per receiver."""
@@ -198,7 +203,7 @@ def _claim_of_several(also: str = "") -> Statement:
         ), far AS MATERIALIZED (
             SELECT locked.* FROM candidates CROSS JOIN LATERAL (
                 SELECT receiver, {_COLUMNS} FROM mesh_deliveries AS d
-                WHERE {is_delivery("candidates", _DUE, several=True)} FOR UPDATE SKIP LOCKED
+                WHERE {is_delivery("candidates", _DUE, many_receivers=True)} FOR UPDATE SKIP LOCKED
             ) AS locked LIMIT :limit
         ), due AS MATERIALIZED (
             SELECT *, {_NEW_LEASE} FROM (
@@ -206,7 +211,7 @@ def _claim_of_several(also: str = "") -> Statement:
             ) AS either
         )
         """,
-        several=True,
+        many_receivers=True,
     )
 
 
@@ -215,13 +220,14 @@ CLAIM_OF_SEVERAL = _claim_of_several()
 
 
 @cache
-def claim_deliverable(*, several: bool, is_single_server: bool) -> Statement:
-    """Return the claim for one or `several` receivers that skips expired and orphaned deliveries."""
-    also = f"AND {_is_deliverable(several=is_single_server)}"
-    return _claim_of_several(also) if several else _claim_of_one(also)
+def claim_deliverable(*, many_receivers: bool, is_single_server: bool) -> Statement:
+    """Return the claim for one receiver or many that skips expired and orphaned deliveries."""
+    also = f"AND {_is_deliverable(is_single_server=is_single_server)}"
+    return _claim_of_several(also) if many_receivers else _claim_of_one(also)
 
 
 # For 16 callers, separate statements take 3 times as long.
+@cache
 def claim_each(*, on_shard: bool) -> Statement:
     """Return the statement that leases the first `count` due deliveries of each of several distinct receivers.
 
@@ -229,7 +235,7 @@ def claim_each(*, on_shard: bool) -> Statement:
     whose rows then contain only its name. On a shard, a message id is unique only together with its receiver.
     """
     claimed = _lease_due(
-        is_delivery("due", "due.is_plain", several=True),
+        is_delivery("due", "due.is_plain", many_receivers=True),
         ", ".join(f"due.{column.name}" for column in MESSAGES.stored),
     )
     return statement(
@@ -258,30 +264,32 @@ def claim_each(*, on_shard: bool) -> Statement:
     )
 
 
-def _bury_exhausted(*, several: bool) -> Statement:
+@cache
+def bury_exhausted(*, many_receivers: bool) -> Statement:
+    """Return the statement that dead-letters the due deliveries that have no attempts left.
+
+    A delivery is affected only if fewer than `wanted` claimable deliveries are queued ahead of it.
+    """
     is_due = f"{_CLAIMABLE} AND available_at <= statement_timestamp()"
-    is_spent = f"{is_due} AND attempts >= :max_attempts AND {_is_deliverable('d', several=several)}"
+    is_spent = f"{is_due} AND attempts >= :max_attempts AND {_is_deliverable('d', is_single_server=many_receivers)}"
     return statement(
         f"""
         WITH ranked AS MATERIALIZED (
             SELECT receiver, message_id, attempts,
                 count(*) FILTER (WHERE attempts < :max_attempts) OVER (ORDER BY available_at, seq) AS claimable_before
-            FROM ({first_of_each(is_due, "available_at, seq", several=several)}) AS due
+            FROM ({first_of_each(is_due, "available_at, seq", many_receivers=many_receivers)}) AS due
         ), spent AS MATERIALIZED (
             SELECT locked.*, {CLOCK_TIMESTAMP} AS moment FROM ranked CROSS JOIN LATERAL (
                 SELECT receiver, message_id FROM mesh_deliveries AS d
-                WHERE {is_delivery("ranked", is_spent, several=several)} FOR UPDATE SKIP LOCKED
+                WHERE {is_delivery("ranked", is_spent, many_receivers=many_receivers)} FOR UPDATE SKIP LOCKED
             ) AS locked WHERE ranked.attempts >= :max_attempts AND ranked.claimable_before < :wanted
         )
         UPDATE mesh_deliveries AS d SET state = 'dead', reason = {_EXHAUSTED_REASON}, dead_at = spent.moment
-        FROM spent WHERE {is_delivery("spent", several=several)}
+        FROM spent WHERE {is_delivery("spent", many_receivers=many_receivers)}
         """,
     )
 
 
-BURY_EXHAUSTED = {several: _bury_exhausted(several=several) for several in (False, True)}
-"""Dead-letters due deliveries that have no attempts left, in one statement. A delivery is affected only if fewer than
-`wanted` claimable deliveries are queued ahead of it."""
 NEXT_DUE = statement(
     f"""
     WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
@@ -329,6 +337,14 @@ receiver is not the message's `to_node`, or if the message was stored again afte
 is true if message ids are unique only per `to_node`."""
 
 
+class Counted(NamedTuple):
+    """The number that a claim adds to a delivery's attempts."""
+
+    queued: int
+    lapsed: int
+    """The number for a delivery whose earlier lease has expired."""
+
+
 class Claimed(NamedTuple):
     """A parsed result row of `CLAIM`."""
 
@@ -366,15 +382,23 @@ def missing_message_ids(rows: Iterable[Row]) -> list[str]:
 
 def with_messages(rows: Iterable[Row], messages: Iterable[Row]) -> list[Row]:
     """Fill in the missing message columns of delivery rows from the result of `MESSAGES_OF`."""
-    to_node = MESSAGES.names.index("to_node")
-    by_key = {(message[0], message[to_node] if by_receiver else None): message for by_receiver, *message in messages}
+    by_key: dict[tuple[str, str | None], Row] = {}
+    for by_receiver, *message in messages:
+        message_id, _, to_node, *_ = message
+        by_key[message_id, to_node if by_receiver else None] = tuple(message)
 
     def complete(row: Row) -> Row:
-        key = row[_MESSAGE_ID]
-        message = row[_BEGIN:_END] if has_message(row) else by_key.get((key, row[0])) or by_key.get((key, None))
+        if has_message(row):
+            return row
+        message = by_key.get((row[_MESSAGE_ID], row[_RECEIVER])) or by_key.get((row[_MESSAGE_ID], None))
         return row if message is None else (*row[:_BEGIN], *message, *row[_END:])
 
     return [complete(row) for row in rows]
+
+
+def read_position(row: Row) -> tuple[str, int]:
+    """Return the receiver and the sequence number of a delivery row, by which listings are sorted."""
+    return row[_RECEIVER], row[_SEQ]
 
 
 def has_message(row: Row) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Protocol
 
 from mesh_storage.models.delivery_tables import HAS_LISTED_STATE, STATE_OF_LISTS
 from mesh_storage.postgres.statement import Plan, Statement
@@ -24,31 +25,45 @@ _ELEMENTS = {
 _OF_ARRAYS = re.compile(r"(?:unnest|ANY)\((:[\w:, ]+)\)")
 
 
+class ByReceivers(Protocol):
+    """A statement with two variants.
+
+    With `many_receivers`, its parameter `receiver` is an array, which only a single server accepts. Otherwise, it is
+    one name, so that Citus can send the statement to one shard.
+    """
+
+    def __call__(self, *, many_receivers: bool) -> Statement: ...
+
+
 def statement(sql: str, *, planned_by_length: bool = False, plan: Plan | None = None, **types: str) -> Statement:
     """Build a statement, inferring parameter types from their names. Parameters of `unnest` and `ANY` are arrays."""
     arrays = {name: f"{_ELEMENTS[name]}[]" for name in re.findall(r"\w+", " ".join(_OF_ARRAYS.findall(sql)))}
     return Statement(sql, planned_by_length=planned_by_length, plan=plan, **(_TYPES | arrays | types))
 
 
-def is_delivery(row: str, condition: str = "true", *, several: bool) -> str:
+def is_delivery(row: str, condition: str = "true", *, many_receivers: bool) -> str:
     """Return the condition that `d` has the primary key in `row`, and meets `condition`.
 
-    Unless the statement is for `several` receivers, the receiver is the parameter `:receiver`.
+    Unless the statement is for many receivers, the receiver is the parameter `:receiver`.
     """
-    receiver = _receiver_of(row, "message_id", several=several)
+    receiver = _receiver_of(row, "message_id", many_receivers=many_receivers)
     key = f"{seek('d.message_id', f'{row}.message_id')} AND d.receiver = {receiver}"
-    return f"{key} AND {as_filter(condition)}" + ("" if several else f" AND {in_shard('d.receiver')}")
+    return f"{key} AND {as_filter(condition)}" + ("" if many_receivers else f" AND {in_shard('d.receiver')}")
 
 
-def is_lane(row: str, *, several: bool) -> str:
-    """Return the condition that `lane` is the ordering group of `row`. `several` is as for `is_delivery`."""
-    key = f"{seek('lane.receiver', _receiver_of(row, 'key', several=several))} AND lane.key = {row}.key"
-    return key + ("" if several else f" AND {in_shard('lane.receiver')}")
+def is_lane(row: str, *, many_receivers: bool) -> str:
+    """Return the condition that `lane` is the ordering group of `row`."""
+    key = f"{seek('lane.receiver', _receiver_of(row, 'key', many_receivers=many_receivers))} AND lane.key = {row}.key"
+    return key + ("" if many_receivers else f" AND {in_shard('lane.receiver')}")
 
 
-def _receiver_of(row: str, column: str, *, several: bool) -> str:
+def _receiver_of(row: str, column: str, *, many_receivers: bool) -> str:
     # A value that did not depend on `row` would let the planner begin by searching the whole index for it.
-    return f"{row}.receiver" if several else f"CASE WHEN {row}.{column} IS NOT NULL THEN CAST(:receiver AS text) END"
+    return (
+        f"{row}.receiver"
+        if many_receivers
+        else f"CASE WHEN {row}.{column} IS NOT NULL THEN CAST(:receiver AS text) END"
+    )
 
 
 def is_listed(state: str, receiver: str = ":receiver") -> str:
@@ -56,14 +71,15 @@ def is_listed(state: str, receiver: str = ":receiver") -> str:
     return f"{STATE_OF_LISTS} = {state} AND {HAS_LISTED_STATE} AND {seek_next('receiver', receiver)}"
 
 
-def lock_lanes(deliveries: str, *, several: bool) -> str:
+def lock_lanes(deliveries: str, *, many_receivers: bool) -> str:
     """Return the query that locks the ordering groups of the deliveries `d`, which a FROM and WHERE clause select."""
     return f"""
         SELECT locked.key FROM (
             SELECT d.receiver, d.key FROM {deliveries} AND {as_filter("length(d.key) >= 0")}
             GROUP BY d.receiver, d.key ORDER BY d.receiver COLLATE "C", d.key COLLATE "C"
         ) AS keyed CROSS JOIN LATERAL (
-            SELECT key FROM mesh_delivery_lanes AS lane WHERE {is_lane("keyed", several=several)} FOR UPDATE
+            SELECT key FROM mesh_delivery_lanes AS lane
+            WHERE {is_lane("keyed", many_receivers=many_receivers)} FOR UPDATE
         ) AS locked
     """
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import (
     LANES_ARE_LOCKED,
@@ -95,7 +97,7 @@ DELETE_OUTCOMES = statement("DELETE FROM mesh_outcomes WHERE message_id = ANY(:i
 _IS_UNLEASED = f"(state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP})"
 
 
-def _cancel(found: str, condition: str = "true", *, held: bool, several: bool = False) -> Statement:
+def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: bool = False) -> Statement:
     """Return the statement that deletes the deliveries that the query `found` selects, if they meet `condition`."""
     # A locked delivery is being claimed or settled by another transaction, so it is treated as leased.
     is_free = f"{condition} AND {HAS_EXPIRED} IS NOT TRUE" + ("" if held else f" AND {_IS_UNLEASED}")
@@ -106,15 +108,16 @@ def _cancel(found: str, condition: str = "true", *, held: bool, several: bool = 
             SELECT message_id, receiver, key, state, available_at, expires_at FROM ({found}) AS d
             ORDER BY receiver COLLATE "C", message_id COLLATE "C"
         ),
-        lanes AS MATERIALIZED ({lock_lanes(f"found AS d WHERE {condition}", several=several)}),
+        lanes AS MATERIALIZED ({lock_lanes(f"found AS d WHERE {condition}", many_receivers=many_receivers)}),
         free AS MATERIALIZED (
             SELECT locked.* FROM found CROSS JOIN LATERAL (
                 SELECT message_id, receiver FROM mesh_deliveries AS d
-                WHERE {is_delivery("found", is_free, several=several)} FOR UPDATE {"" if held else "SKIP LOCKED"}
+                WHERE {is_delivery("found", is_free, many_receivers=many_receivers)}
+                FOR UPDATE {"" if held else "SKIP LOCKED"}
             ) AS locked WHERE {LANES_ARE_LOCKED} AND {condition}
         ),
         cancelled AS (
-            DELETE FROM mesh_deliveries AS d USING free WHERE {is_delivery("free", several=several)}
+            DELETE FROM mesh_deliveries AS d USING free WHERE {is_delivery("free", many_receivers=many_receivers)}
             RETURNING d.receiver, d.key, d.seq, d.state
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
@@ -128,25 +131,30 @@ _OF_RECEIVER = " UNION ALL ".join(
     for state in ("'queued'", "'leased'", "'waiting'", "'dead'")
 )
 _WITH_IDS = "SELECT * FROM mesh_deliveries WHERE message_id = ANY(:id) AND receiver = :receiver"
-CANCEL = {
-    (some, held): _cancel(_WITH_IDS if some else _OF_RECEIVER, held=held)
-    for some in (False, True)
-    for held in (False, True)
-}
-"""Deletes a receiver's open deliveries.
-
-The dictionary key is a pair of flags. The first flag restricts the deletion to given messages, and the second flag also
-deletes leased deliveries. Each statement returns the number of deleted deliveries, whether expired deliveries remain
-to be removed, and the deleted deliveries that were first in their ordering groups.
-"""
 _OF_RECEIVERS = (
     f"SELECT d.* FROM unnest(:receiver) AS given, LATERAL ({_OF_RECEIVER.replace(':receiver', 'given')}) AS d"
 )
-CANCEL_ALL = {False: CANCEL[False, True], True: _cancel(_OF_RECEIVERS, held=True, several=True)}
-"""Deletes all deliveries of one receiver, or of several."""
+
+
+@cache
+def cancel(*, by_id: bool, held: bool) -> Statement:
+    """Return the statement that deletes a receiver's open deliveries, or only those of the given messages.
+
+    With `held`, it also deletes leased deliveries. It returns the number of deleted deliveries, whether expired
+    deliveries remain to be removed, and the deleted deliveries that were first in their ordering groups.
+    """
+    return _cancel(_WITH_IDS if by_id else _OF_RECEIVER, held=held)
+
+
+@cache
+def cancel_all(*, many_receivers: bool) -> Statement:
+    """Return the statement that deletes all deliveries of the receivers, like `cancel`."""
+    return _cancel(_OF_RECEIVERS if many_receivers else _OF_RECEIVER, held=True, many_receivers=many_receivers)
+
+
 _OF_MESSAGE = "FROM mesh_deliveries WHERE message_id = :message_id"
-WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", "state <> 'dead'", held=False, several=True)
-"""Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `CANCEL`."""
+WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", "state <> 'dead'", held=False, many_receivers=True)
+"""Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `cancel`."""
 WITHDRAWN_RECEIVERS = statement(f"SELECT receiver {_OF_MESSAGE} AND state <> 'dead' AND {_IS_UNLEASED}")
 WITHDRAW_FROM_ONE = _cancel(f"SELECT * {_OF_MESSAGE} AND receiver = :receiver", "state <> 'dead'", held=False)
 """The variant of `WITHDRAW` for a distributed database, where a statement cannot lock rows in several shards."""

@@ -7,14 +7,11 @@ Other transactions lock an ordering group's row in `mesh_delivery_lanes` before 
 already holds delivery locks when it finds an undeliverable delivery, so waiting for the ordering group's lock could
 deadlock. These statements therefore take every lock with SKIP LOCKED, and leave a blocked delivery to a later claim or
 to `maintain`.
-
-Each dictionary holds two variants of a statement. The True variant is for a single server and takes an array of
-receivers. The False variant is for a distributed database and takes one receiver.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import cache
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED, message_exists
 from mesh_storage.messaging.sql.common import (
@@ -23,103 +20,102 @@ from mesh_storage.messaging.sql.common import (
     is_listed,
     statement,
 )
-from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, lease_rows
+from mesh_storage.messaging.sql.settle import REMOVED, is_of_lease, join_leases, lease_rows
 from mesh_storage.postgres.statement import Statement, StatementVariants
 from mesh_storage.tables.index_access import as_filter
 
 
-def _both_forms(build: Callable[..., str]) -> dict[bool, Statement]:
-    return {several: statement(build(several=several)) for several in (False, True)}
-
-
-def _discard(condition: str, *, several: bool) -> str:
-    """Return the SQL that deletes the given deliveries if they match `condition` and can be locked without waiting.
+def _discard(condition: str, *, many_receivers: bool) -> Statement:
+    """Return the statement that deletes those given deliveries that match `condition` and can be locked at once.
 
     The statement locks the ordering group, the delivery, and the next delivery with the same ordering key.
-    `settle.ADVANCE` unblocks that next delivery afterwards. Comparing `available_at` detects a delivery that was
+    `settle.advance` unblocks that next delivery afterwards. Comparing `available_at` detects a delivery that was
     extended or sent again after the snapshot.
     """
-    lane = f"SELECT true FROM mesh_delivery_lanes AS lane WHERE {is_lane('found', several=several)}"
+    lane = f"SELECT true FROM mesh_delivery_lanes AS lane WHERE {is_lane('found', many_receivers=many_receivers)}"
     is_unchanged = "d.token = permitted.token AND d.available_at = permitted.available_at"
     # Citus 14.0.1 corrupts a row comparison with NOT IN, so the statement compares arrays.
-    return f"""
+    sql = f"""
         WITH found AS MATERIALIZED (
             SELECT d.message_id, d.receiver, d.token, d.key, d.seq, d.available_at
-            FROM mesh_deliveries AS d, {lease_rows(several=several)}
-            WHERE {is_of_lease(several=several)} AND {as_filter(condition)}
+            FROM mesh_deliveries AS d, {join_leases(many_receivers=many_receivers)} AND {as_filter(condition)}
         ), permitted AS MATERIALIZED (
             SELECT * FROM found WHERE key IS NULL OR EXISTS ({lane} FOR UPDATE SKIP LOCKED) OR ({lane}) IS NULL
         ), free AS MATERIALIZED (
             SELECT permitted.* FROM permitted CROSS JOIN LATERAL (
                 SELECT d.seq FROM mesh_deliveries AS d
-                WHERE {is_delivery("permitted", is_unchanged, several=several)} FOR UPDATE SKIP LOCKED
+                WHERE {is_delivery("permitted", is_unchanged, many_receivers=many_receivers)} FOR UPDATE SKIP LOCKED
             ) AS locked
         ), blocked AS MATERIALIZED (
             SELECT free.receiver, free.key FROM free CROSS JOIN LATERAL (
                 SELECT d.message_id, d.receiver FROM mesh_deliveries AS d
-                WHERE d.receiver = {"free.receiver" if several else ":receiver"} AND d.key = free.key
+                WHERE d.receiver = {"free.receiver" if many_receivers else ":receiver"} AND d.key = free.key
                 AND d.seq > free.seq ORDER BY d.seq LIMIT 1
             ) AS successor
             WHERE NOT EXISTS (
                 SELECT FROM mesh_deliveries AS d
-                WHERE {is_delivery("successor", several=several)} FOR UPDATE SKIP LOCKED
+                WHERE {is_delivery("successor", many_receivers=many_receivers)} FOR UPDATE SKIP LOCKED
             )
         )
-        DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {is_delivery("lease", several=several)}
+        DELETE FROM mesh_deliveries AS d USING free AS lease WHERE {is_delivery("lease", many_receivers=many_receivers)}
         AND (lease.key IS NULL OR ARRAY[lease.key, lease.receiver] NOT IN (SELECT ARRAY[key, receiver] FROM blocked))
         RETURNING {REMOVED}
     """
+    return statement(sql)
 
 
-def _discard_expired(*, several: bool) -> str:
-    return _discard(HAS_EXPIRED, several=several)
+@cache
+def discard_expired(*, many_receivers: bool) -> Statement:
+    return _discard(HAS_EXPIRED, many_receivers=many_receivers)
 
 
-def _discard_orphaned(*, several: bool) -> str:
-    return _discard(f"NOT {message_exists('d', several=several)}", several=several)
+@cache
+def discard_orphaned(*, many_receivers: bool) -> Statement:
+    return _discard(f"NOT {message_exists('d', is_single_server=many_receivers)}", many_receivers=many_receivers)
 
 
-def _release(*, several: bool) -> str:
-    return f"""
+@cache
+def release(*, many_receivers: bool) -> Statement:
+    """Return the statement that undoes the claim of deliveries that have no visible message and were not deleted.
+
+    `:state` is their previous state, and `:counted` is the number that the claim added to their attempts.
+    """
+    sql = f"""
         WITH lease AS MATERIALIZED (
-            SELECT lease.* FROM {lease_rows("at", several=several)} CROSS JOIN LATERAL (
+            SELECT lease.* FROM {lease_rows("at", many_receivers=many_receivers)} CROSS JOIN LATERAL (
                 SELECT d.seq FROM mesh_deliveries AS d
-                WHERE {is_of_lease(several=several)} AND {as_filter("d.state IN ('leased', 'dead')")}
+                WHERE {is_of_lease(many_receivers=many_receivers)} AND {as_filter("d.state IN ('leased', 'dead')")}
                 FOR UPDATE SKIP LOCKED
             ) AS locked
         )
         UPDATE mesh_deliveries AS d SET state = :state, available_at = lease.at, reason = NULL, dead_at = NULL,
             attempts = d.attempts - CASE WHEN d.state = 'dead' THEN 0 ELSE :counted END
-        FROM lease WHERE {is_of_lease(several=several)} RETURNING d.message_id
+        FROM lease WHERE {is_of_lease(many_receivers=many_receivers)} RETURNING d.message_id
     """
+    return statement(sql)
 
 
-def _find_orphaned(*, several: bool) -> str:
+@cache
+def find_orphaned(*, many_receivers: bool) -> Statement:
+    """Return the query for the orphans among the first `:limit` due or waiting deliveries of the receivers."""
     states = "(VALUES ('leased'), ('queued'), ('waiting')) AS wanted (stored)"
-    receivers = "unnest(:receiver) AS name, " if several else ""
+    receivers = "unnest(:receiver) AS name, " if many_receivers else ""
     is_unclaimed = (
-        f"{is_listed('stored', 'name' if several else ':receiver')} AND available_at <= statement_timestamp()"
+        f"{is_listed('stored', 'name' if many_receivers else ':receiver')} AND available_at <= statement_timestamp()"
     )
-    return f"""
+    sql = f"""
         SELECT d.receiver, d.message_id, d.token FROM (
             SELECT first.* FROM {receivers}{states}, LATERAL (
                 SELECT receiver, message_id, token FROM mesh_deliveries WHERE {is_unclaimed}
                 ORDER BY receiver, seq LIMIT :limit
             ) AS first LIMIT :limit
-        ) AS d WHERE NOT {message_exists("d", several=several)}
+        ) AS d WHERE NOT {message_exists("d", is_single_server=many_receivers)}
     """
+    return statement(sql)
 
 
-DISCARD_EXPIRED = _both_forms(_discard_expired)
-DISCARD_ORPHANED = _both_forms(_discard_orphaned)
-RELEASE = _both_forms(_release)
-"""Undoes the claim of deliveries that have no visible message and were not deleted. `state` is their previous state,
-and `counted` is the number that the claim added to their attempts."""
 MAY_HIDE_MESSAGES = statement("SELECT row_security_active(CAST('mesh_messages' AS regclass))")
 """Selects whether policies apply to the current role. As a separate statement, it runs on the Citus coordinator."""
-FIND_ORPHANED = _both_forms(_find_orphaned)
-"""Finds orphaned deliveries of the given receivers. Only the first `limit` deliveries in the state `due` or `waiting`
-are examined."""
 
 
 def _find_abandoned(has_message: str) -> Statement:
@@ -133,7 +129,7 @@ def _find_abandoned(has_message: str) -> Statement:
 
 
 FIND_ABANDONED = StatementVariants(
-    single_server=_find_abandoned(message_exists("d", several=True)),
+    single_server=_find_abandoned(message_exists("d", is_single_server=True)),
     distributed=_find_abandoned(
         "EXISTS (SELECT FROM mesh_messages AS m WHERE m.to_node = d.receiver AND m.id = d.message_id)"
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.messaging.sql.common import (
@@ -38,12 +39,12 @@ def insert_deliveries(clock: str, *, returning: str = "", is_numbered: bool = Fa
     Another service may have deleted an earlier message with the same id and left its delivery behind. That delivery is
     then reused for the new message and keeps its position in the queue.
     """
-    columns = f"message_id, receiver, key, state, available_at, expires_at{', seq' * is_numbered}"
+    columns = f"message_id, receiver, key, state, available_at, expires_at{', seq' if is_numbered else ''}"
     return InsertTemplate(
         f"INSERT INTO mesh_deliveries AS d ({columns})",
         f"""
         :id, :receiver, CAST(:key AS text), CASE WHEN :is_first THEN 'queued' ELSE 'waiting' END,
-        {clock} + CAST(:delay AS interval), {clock} + CAST(:expires AS interval){", :seq" * is_numbered}
+        {clock} + CAST(:delay AS interval), {clock} + CAST(:expires AS interval){", :seq" if is_numbered else ""}
         """,
         f"""
         ON CONFLICT (message_id, receiver) DO UPDATE SET
@@ -93,16 +94,16 @@ def _send_one(stored: str, *, keyed: bool) -> Statement:
 # A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database has no
 # unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. This error is intended, because the message and its
 # deliveries could otherwise be stored in different shards.
-SEND = {
-    (keyed, to_others): _send_one(insert_messages(queued=True, conflict_target=target).render_one(), keyed=keyed)
-    for keyed in (False, True)
-    for to_others, target in ((False, ""), (True, "(id)"))
-}
-"""Stores and queues a message, and returns no row if the id already exists.
+@cache
+def send(*, keyed: bool, to_others: bool) -> Statement:
+    """Return the statement that stores and queues a message. It returns no row if the id already exists.
 
-The dictionary key is a pair of flags. The first flag is True if the message has an ordering key. The second flag is
-True if the message has receivers other than its `to_node`.
-"""
+    A `keyed` message has an ordering key, and one `to_others` has receivers other than its `to_node`.
+    """
+    insert = insert_messages(queued=True, conflict_target="(id)" if to_others else "")
+    return _send_one(insert.render_one(), keyed=keyed)
+
+
 # If two transactions queue the same message concurrently, the second waits for the row lock and then finds the message
 # already queued.
 _MARK_QUEUED = f"""
@@ -110,8 +111,13 @@ _MARK_QUEUED = f"""
     WHERE ctid = ({find_message("ctid", ":id", ":to_node")}) AND {in_shard("to_node", ":to_node")} AND NOT queued
     RETURNING {STORED}
 """
-QUEUE = {keyed: _send_one(_MARK_QUEUED, keyed=keyed) for keyed in (False, True)}
-"""Queues a message that is already stored. Returns no row if the message has been queued before."""
+
+
+@cache
+def send_stored(*, keyed: bool) -> Statement:
+    """Return the statement that queues a stored message. It returns no row if the message has been queued before."""
+    return _send_one(_MARK_QUEUED, keyed=keyed)
+
 
 _STORE_MANY = f"stored AS ({insert_messages(queued=True).render_select(GIVEN_MESSAGES, *CHECKS)})"
 _COUNT = "SELECT count(*) FROM stored"
@@ -141,6 +147,7 @@ QUEUE_MANY = _build_send(
 )
 
 
+@cache
 def send_each(*, keyed: bool, is_numbered: bool = False) -> Statement:
     """Return the statement that sends messages with separate options, and returns a row for each new message.
 

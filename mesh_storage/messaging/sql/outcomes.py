@@ -7,16 +7,17 @@ stay on the coordinator until `distribute` runs again, so the statements for Cit
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Literal
 
 from mesh_storage.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage.messaging.sql.common import (
+    ByReceivers,
     find_messages,
     is_listed,
     statement,
 )
-from mesh_storage.messaging.sql.settle import is_of_lease, lease_rows, unnest_rows
+from mesh_storage.messaging.sql.settle import join_leases, lease_rows, unnest_rows
 from mesh_storage.messaging.types import Delivery, State
 from mesh_storage.models.delivery_tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
 from mesh_storage.pickle_compat import pickled_in
@@ -91,32 +92,33 @@ TENANT_COLUMNS = statement(
     """
 )
 """Selects an array of the quoted names of the application's tenant columns, or NULL."""
-DELIVERIES_AS_JSON = {
-    several: statement(
+
+
+@cache
+def select_as_json(*, many_receivers: bool) -> Statement:
+    return statement(
         f"""
         SELECT d.receiver, d.message_id, CAST(to_jsonb(d) AS text)
-        FROM mesh_deliveries AS d, {lease_rows(several=several)} WHERE {is_of_lease(several=several)}
+        FROM mesh_deliveries AS d, {join_leases(many_receivers=many_receivers)}
         """
     )
-    for several in (False, True)
-}
 
 
-def _build_lookup(sql: str) -> dict[bool, Statement]:
+def _build_lookup(sql: str) -> ByReceivers:
     """Build both variants of a query in which `{outcome}` is the stored outcome of a row of `{leases}`."""
-    return {
-        several: statement(
-            sql.format(
-                receiver=receiver,
-                leases=lease_rows(several=several),
-                outcome=f"mesh_outcomes WHERE message_id = lease.message_id AND receiver = {receiver}",
-            )
+
+    @cache
+    def build(*, many_receivers: bool) -> Statement:
+        receiver = "lease.receiver" if many_receivers else "CAST(:receiver AS text)"
+        outcome = f"mesh_outcomes WHERE message_id = lease.message_id AND receiver = {receiver}"
+        return statement(
+            sql.format(receiver=receiver, leases=lease_rows(many_receivers=many_receivers), outcome=outcome)
         )
-        for several, receiver in ((False, "CAST(:receiver AS text)"), (True, "lease.receiver"))
-    }
+
+    return build
 
 
-WRITABLE = _build_lookup(
+lock_writable = _build_lookup(
     """
     SELECT {receiver}, lease.message_id, lease.token FROM {leases}
     WHERE (SELECT token FROM {outcome}) IS NULL OR EXISTS (SELECT FROM {outcome} FOR UPDATE SKIP LOCKED)
@@ -124,7 +126,7 @@ WRITABLE = _build_lookup(
 )
 """Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
 without waiting for a lock."""
-ANSWERED = _build_lookup(
+select_answered = _build_lookup(
     """
     SELECT {receiver}, lease.message_id, o.result = :result FROM {leases}
     CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = 'done' LIMIT 1) AS o
@@ -198,13 +200,15 @@ def _select_own(receiver: str) -> str:
 # The array is wrapped in a subquery, so that the server builds a hash table of the receivers.
 SEARCH_EXPIRED = _build_search(f"SELECT * {_EXPIRED}", "receiver = ANY (SELECT unnest(:receiver))")
 """Searches the first `limit` expired deliveries for those of the receivers."""
-SEARCH_OWN = {
-    False: _build_search(_select_own(":receiver"), HAS_EXPIRED),
-    True: _build_search(
-        f"SELECT own.* FROM unnest(:receiver) AS name, LATERAL ({_select_own('name')}) AS own LIMIT :limit", HAS_EXPIRED
-    ),
-}
-"""Searches `limit` deliveries of one receiver (False) or of several (True) for the expired ones."""
+
+
+@cache
+def search_own(*, many_receivers: bool) -> Statement:
+    """Return the query that searches `:limit` deliveries of the receivers for the expired ones."""
+    of_each = f"SELECT own.* FROM unnest(:receiver) AS name, LATERAL ({_select_own('name')}) AS own LIMIT :limit"
+    return _build_search(of_each if many_receivers else _select_own(":receiver"), HAS_EXPIRED)
+
+
 _SAMPLE = "mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ {} / greatest({}, 1))::real)"
 _SHARD_SIZE = "(SELECT pg_relation_size(tableoid) FROM mesh_outcomes LIMIT 1)"  # The coordinator's table is empty.
 SOME = StatementVariants(

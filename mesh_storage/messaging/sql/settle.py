@@ -9,9 +9,10 @@ in the state `waiting`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeAlias
+from functools import cache
 
 from mesh_storage.messaging.sql.common import (
+    ByReceivers,
     is_delivery,
     is_lane,
     statement,
@@ -20,11 +21,6 @@ from mesh_storage.messaging.types import Delivery
 from mesh_storage.postgres.statement import Row, Statement
 from mesh_storage.tables.index_access import as_filter
 from mesh_storage.tables.sql import CLOCK_TIMESTAMP
-
-ByReceivers: TypeAlias = dict[bool, Statement]
-"""The two variants of a statement, keyed by whether the statement handles several receivers."""
-ONE_RECEIVER = False
-SEVERAL_RECEIVERS = True
 
 _MIN_BACKOFF_S = 1
 _MAX_BACKOFF_S = 300
@@ -44,14 +40,19 @@ def unnest_rows(alias: str, *names: str) -> str:
     return f"unnest({', '.join(f':{name}' for name in names)}) AS {alias} ({', '.join(names)})"
 
 
-def lease_rows(*more: str, several: bool = False) -> str:
+def lease_rows(*more: str, many_receivers: bool = False) -> str:
     """Return the FROM item `lease`, which builds one row per claim from array parameters."""
-    return unnest_rows("lease", *(["receiver"] if several else []), "message_id", "token", *more)
+    return unnest_rows("lease", *(["receiver"] if many_receivers else []), "message_id", "token", *more)
 
 
-def is_of_lease(*, several: bool = False) -> str:
+def is_of_lease(*, many_receivers: bool = False) -> str:
     """Return the condition that the delivery `d` matches the row `lease`, whether or not the lease has expired."""
-    return is_delivery("lease", "d.token = lease.token", several=several)
+    return is_delivery("lease", "d.token = lease.token", many_receivers=many_receivers)
+
+
+def join_leases(*more: str, many_receivers: bool) -> str:
+    """Return the FROM item `lease` and the WHERE clause that matches it to the delivery `d`."""
+    return f"{lease_rows(*more, many_receivers=many_receivers)} WHERE {is_of_lease(many_receivers=many_receivers)}"
 
 
 def build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
@@ -61,15 +62,16 @@ def build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_i
     is still valid.
     """
 
-    def form(*, several: bool) -> Statement:
-        leases = lease_rows(*more, several=several)
-        held = f"{is_of_lease(several=several)} AND {IS_HELD}"
+    @cache
+    def build(*, many_receivers: bool) -> Statement:
+        leases = lease_rows(*more, many_receivers=many_receivers)
+        held = f"{is_of_lease(many_receivers=many_receivers)} AND {IS_HELD}"
         return statement(f"{sql.format(leases=leases, held=held)} RETURNING {returning}")
 
-    return {several: form(several=several) for several in (False, True)}
+    return build
 
 
-NACK = build_update(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
+nack = build_update(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
 NACK_EACH = build_update(
     f"""
     UPDATE mesh_deliveries AS d
@@ -77,9 +79,9 @@ NACK_EACH = build_update(
     FROM {{leases}} WHERE {{held}}
     """,
     "delay",
-)[SEVERAL_RECEIVERS]
+)(many_receivers=True)
 """Requeues the deliveries of batched calls, each with its own delay. A Citus coordinator cannot route it."""
-RETRY = build_update(
+retry = build_update(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.*, {CLOCK_TIMESTAMP} + lease.share * interval '1 second'
@@ -93,13 +95,13 @@ RETRY = build_update(
 )
 """Requeues deliveries with an exponential backoff based on their attempt count. The backoff is multiplied by the jitter
 factor `share`."""
-PUT_BACK = build_update(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
+put_back = build_update(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
 """Requeues deliveries and restores their previous attempt counts."""
-EXTEND = build_update(
+extend = build_update(
     f"{_EXTEND} FROM {{leases}} WHERE {{held}}",
     returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
 )
-EXTEND_UNLOCKED = build_update(
+extend_unlocked = build_update(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.* FROM {{leases}}
@@ -110,7 +112,7 @@ EXTEND_UNLOCKED = build_update(
 )
 """Extends leases, skipping deliveries that are locked because they are being settled. No other consumer can claim a
 locked delivery. The lock is taken in a subquery because Citus fails to read the rows of a join with FOR UPDATE."""
-BURY = build_update(
+bury = build_update(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {CLOCK_TIMESTAMP}
     FROM {{leases}} WHERE {{held}}
@@ -141,9 +143,12 @@ REMOVED = "d.receiver, d.message_id, CASE WHEN d.state <> 'waiting' THEN d.key E
 # The next delivery of the ordering group is always updated, even if it is not in the state `waiting`. If a concurrent
 # transaction with an older snapshot removes that delivery, the update makes that transaction fail with a serialization
 # error. Without the error, that transaction could leave an empty ordering group behind.
-def _advance(*, several: bool) -> Statement:
-    names = ["receiver", "key", "seq"] if several else ["key", "seq"]
-    receiver = "lane.receiver" if several else ":receiver"
+@cache
+def advance(*, many_receivers: bool) -> Statement:
+    """Return the statement that unblocks the next delivery of each ordering group, or removes an empty group."""
+    names = ["receiver", "key", "seq"] if many_receivers else ["key", "seq"]
+    receiver = "lane.receiver" if many_receivers else ":receiver"
+    is_next = is_delivery("following", "following.message_id IS NOT NULL", many_receivers=many_receivers)
     # The CTE `following` has a row for every ordering group, with a NULL `message_id` if the group is empty. The empty
     # groups could also be found by joining two CTEs. However, the planner expects only a few rows in each CTE, and
     # would choose a join that takes quadratic time.
@@ -160,18 +165,15 @@ def _advance(*, several: bool) -> Statement:
                 state = CASE WHEN d.state = 'waiting' THEN 'queued' ELSE d.state END,
                 available_at = CASE WHEN d.state = 'waiting' THEN greatest(d.available_at, following.moment)
                     ELSE d.available_at END
-            FROM following WHERE {is_delivery("following", "following.message_id IS NOT NULL", several=several)}
+            FROM following WHERE {is_next}
         )
         DELETE FROM mesh_delivery_lanes AS lane USING following
-        WHERE {is_lane("following", several=several)} AND following.message_id IS NULL
+        WHERE {is_lane("following", many_receivers=many_receivers)} AND following.message_id IS NULL
         """,
     )
 
 
-ADVANCE = {several: _advance(several=several) for several in (False, True)}
-
-
-def of_several(deliveries: Sequence[Delivery]) -> bool:
+def has_many_receivers(deliveries: Sequence[Delivery]) -> bool:
     """Return whether the deliveries, which must be sorted by receiver, belong to more than one receiver."""
     return deliveries[0].receiver != deliveries[-1].receiver
 
@@ -180,7 +182,7 @@ def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
     """Return the parameters that identify the leases of the deliveries, which must be sorted by receiver."""
     return {
         "receiver": [delivery.receiver for delivery in deliveries]
-        if of_several(deliveries)
+        if has_many_receivers(deliveries)
         else deliveries[0].receiver,
         "message_id": [delivery.message.id for delivery in deliveries],
         "token": [delivery.token for delivery in deliveries],

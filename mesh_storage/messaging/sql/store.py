@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from functools import cache
 from hashlib import sha256
 from operator import itemgetter, lt
 from typing import Any
@@ -18,7 +19,7 @@ from mesh_storage.messaging.sql.common import (
 from mesh_storage.models import Message
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.orm.model_info import model_of
-from mesh_storage.postgres.statement import Plan, Statement
+from mesh_storage.postgres.statement import Plan, Row, Statement
 from mesh_storage.tables import validation
 from mesh_storage.tables.index_access import seek, seek_next
 from mesh_storage.tables.insert_template import InsertTemplate
@@ -30,8 +31,6 @@ CHECKS = {name: validation.of_column(f"Message.{name}", _TABLE.c[name]) for name
 CHECKS["timestamp"] = CHECKS["timestamp"].optional()
 GENERATED = ("timestamp", "created_at", "queued")
 """The attributes that the database generates. `timestamp` is generated only if the caller omits it."""
-QUEUED = MESSAGES.names.index("queued")
-TO_NODE = MESSAGES.names.index("to_node")
 MAPPED = model_of(Message)
 # Also use `to_node` to break ties when sorting. In a distributed database, messages for different receivers may have
 # the same id.
@@ -46,8 +45,8 @@ def insert_messages(*, queued: bool, conflict_target: str = "", returning: str =
     """Return the INSERT of new messages, which skips existing ones."""
     timestamp = "coalesce(CAST(:timestamp AS bigint), floor(extract(epoch FROM now()))::bigint)"
     return InsertTemplate(
-        f"INSERT INTO mesh_messages ({_NAMES}{', queued' * queued})",
-        f":id, :from_node, :to_node, :content, {timestamp}{', true' * queued}",
+        f"INSERT INTO mesh_messages ({_NAMES}{', queued' if queued else ''})",
+        f":id, :from_node, :to_node, :content, {timestamp}{', true' if queued else ''}",
         f"ON CONFLICT {conflict_target} DO NOTHING RETURNING {returning}",
     )
 
@@ -76,9 +75,8 @@ IDS = MAPPED.selected.with_only_columns(_TABLE.c.id)
 START = ("time", "id", "receiver")
 """The names of the parameters that hold the sort key after which a listing starts. If `receiver` is NULL, all messages
 with the given id are skipped."""
-_ORDER = {False: ("timestamp", "id"), True: ("timestamp", "id", "to_node")}
-PLACE = {by_receiver: itemgetter(*map(MESSAGES.names.index, order)) for by_receiver, order in _ORDER.items()}
-"""Functions that extract the sort key from a row. The dictionary key is True if the sort key includes the receiver."""
+_BY_TIME = ("timestamp", "id")
+_BY_TIME_AND_RECEIVER = ("timestamp", "id", "to_node")
 
 
 class MessageListingStatements:
@@ -92,30 +90,23 @@ class MessageListingStatements:
             # read all of the sender's messages in that range.
             conditions.append("to_node = :to_node" if has_time_range else seek_next("to_node", ":to_node"))
         self._ends = "".join(f"{condition} AND " for condition in conditions)
-        self.pages = {
-            (by_receiver, newest_first, has_start): self._build_page(
-                order, newest_first=newest_first, has_start=has_start
-            )
-            for by_receiver, order in _ORDER.items()
-            for newest_first, has_start in ((False, True), (True, True), (True, False))
-        }
-        """The statements that fetch one page, in a dictionary keyed by three flags. The first flag adds the receiver to
-        the sort key. The second flag lists the newest messages first. The third flag starts the page after a given sort
-        key, and is always set when the oldest messages come first."""
-        counted = self._within("SELECT id FROM mesh_messages", "(timestamp, id) > (:time, :id)", _ORDER[False])
+        self.page = cache(self._build_page)
+        counted = self._within("SELECT id FROM mesh_messages", "(timestamp, id) > (:time, :id)", _BY_TIME)
         is_filtered = ends or has_time_range
         self.count = _build_listing(f"SELECT count(*) FROM ({counted}) AS counted") if is_filtered else MESSAGES.count
 
-    def _build_page(self, order: tuple[str, ...], *, newest_first: bool, has_start: bool) -> Statement:
+    def _build_page(self, *, by_receiver: bool, newest_first: bool, has_start: bool) -> Statement:
+        """Return the query for one page. Only a listing of the newest messages can lack a position to start after."""
+        order = _BY_TIME_AND_RECEIVER if by_receiver else _BY_TIME
         sort_key = ", ".join(order)
         start = ", ".join(f":{name}" for name in START[: len(order)])
         if not newest_first:
             rows = self._within(_SELECT, f"({sort_key}) > ({start})", order)
         else:
-            condition = f"({sort_key}) < ({start}) AND " * has_start + "timestamp >= :first"
+            condition = f"({sort_key}) < ({start}) AND timestamp >= :first" if has_start else "timestamp >= :first"
             rows = self._within(_SELECT, condition, order, " DESC")
         page = _build_listing(f"{rows} LIMIT :limit")
-        if "to_node" in order:  # No index ends with the receiver, so that order needs a sort.
+        if by_receiver:  # No index ends with the receiver, so that order needs a sort.
             page.plan = Plan.FREE
         return page
 
@@ -128,11 +119,13 @@ def _build_listing(sql: str) -> Statement:
     return Statement(sql, plan=Plan.LISTING, time="bigint", first="bigint", last="bigint", limit="integer")
 
 
-_LISTINGS: dict[tuple[tuple[str, ...], bool], MessageListingStatements] = {
-    (ends, has_time_range): MessageListingStatements(*ends, has_time_range=has_time_range)
-    for ends in ((), ("to_node",), ("from_node",), ("from_node", "to_node"))
-    for has_time_range in (False, True)
-}
+_create_listing = cache(MessageListingStatements)
+
+
+def read_position(row: Row, *, by_receiver: bool) -> tuple[int, str] | tuple[int, str, str]:
+    """Return the sort key of a message's row."""
+    message_id, _, to_node, _, timestamp, *_ = row
+    return (timestamp, message_id, to_node) if by_receiver else (timestamp, message_id)
 
 
 def columns_of(messages: Iterable[Message]) -> dict[str, list[Any]]:
@@ -150,11 +143,12 @@ def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
     if all(map(lt, columns["id"], columns["id"][1:])):
         return columns
     rows = sorted(zip(*columns.values(), strict=True), key=itemgetter(0))
-    by_id = {row[0]: row for row in rows}
+    ids = sorted(columns["id"])
+    by_id = dict(zip(ids, rows, strict=True))
     if len(by_id) < len(rows):
-        for row in rows:
-            if row != by_id[row[0]]:
-                raise AlreadyExistsError(f"two different messages have the id {row[0]!r}")
+        for message_id, row in zip(ids, rows, strict=True):
+            if row != by_id[message_id]:
+                raise AlreadyExistsError(f"two different messages have the id {message_id!r}")
     return dict(zip(columns, map(list, zip(*by_id.values(), strict=True)), strict=True))
 
 
@@ -199,7 +193,7 @@ def listing_statements(
         if node is not None:
             parameters[name] = validation.text(name, node, NAME_LENGTH)
     ends = tuple(name for name in ("from_node", "to_node") if name in parameters)
-    return _LISTINGS[ends, since is not None or until is not None], parameters
+    return _create_listing(*ends, has_time_range=since is not None or until is not None), parameters
 
 
 def criteria_of(

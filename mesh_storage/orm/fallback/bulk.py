@@ -43,7 +43,7 @@ def delete_many(session: Session, model: ModelInfo[Any], criteria: Sequence[Any]
     conditions = Expressions(criteria).for_session(model.entities)
     if _has_one_table(model):
         return _execute(session, model, sa.delete(model.model).where(*conditions), written)
-    entities = [row[0] for row in _lock_rows(session, model, conditions)]
+    entities = [entity for (entity,) in _lock_rows(session, model, conditions)]
     delete_objects(session, entities, cascade=False)
     return len(entities)
 
@@ -106,7 +106,7 @@ def _execute(session: Session, model: ModelInfo[Any], statement: Any, written: I
 
 def _lock_rows(session: Session, model: ModelInfo[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
     rows = model.locked(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
-    return list(session.execute(rows.options(*reading.options(model))).unique(lambda row: id(row[0])))
+    return reading.fetch_unique(session.execute(rows.options(*reading.options(model))))
 
 
 def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) -> None:

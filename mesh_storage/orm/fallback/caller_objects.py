@@ -184,7 +184,7 @@ class _Snapshot:
             return
         state = self.state
         attributes = self.state.dict
-        if issubclass(entity.__class__, Versioned):
+        if isinstance(entity, Versioned):
             setattr(entity, UNDONE, attributes.get(version_name(entity.__class__)))
         if self.was_new:
             make_transient(entity)

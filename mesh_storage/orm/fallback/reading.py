@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from operator import itemgetter
 from typing import Any, Generic
 
 import sqlalchemy as sa
@@ -17,6 +18,8 @@ from mesh_storage.orm.keyset import KeysetPosition, Listing
 from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
 
 _EAGER = ("joined", "selectin", "subquery", "immediate", False)
+
+_get_entity = itemgetter(0)
 
 
 @dataclass
@@ -38,7 +41,7 @@ class Reader(Generic[M]):
 
     def select(self, statement: Any) -> list[M]:
         """Return the objects that a query selects."""
-        return [row[0] for row in self._read_rows(self.model.locked(statement, self.for_update))]
+        return list_entities(self._read_rows(self.model.locked(statement, self.for_update)))
 
     def select_page(self, listing: Listing[Any], place: KeysetPosition | None, limit: int) -> list[Any]:
         """Return up to `limit` rows that sort after the sort key `place`.
@@ -69,7 +72,7 @@ class Reader(Generic[M]):
 
     def _read_rows(self, statement: Any) -> list[Any]:
         rows = fetch_unique(self.session.execute(statement.options(*options(self.model, self.load))))
-        self._complete([row[0] for row in rows])
+        self._complete(list_entities(rows))
         return rows
 
     def _complete(self, entities: list[M]) -> None:
@@ -101,8 +104,13 @@ def fetch_unique(result: Any) -> list[Any]:
     return list(map(tuple, result.unique(_identify)))
 
 
+def list_entities(rows: Sequence[Sequence[Any]]) -> list[Any]:
+    """Return the objects in the first column."""
+    return [*map(_get_entity, rows)]
+
+
 def _identify(row: Sequence[Any]) -> int:
-    return id(row[0])
+    return id(_get_entity(row))
 
 
 def sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:

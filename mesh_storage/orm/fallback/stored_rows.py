@@ -32,21 +32,32 @@ def find_stored(
     for number, (model, key) in enumerate(keys):
         groups[model, tuple(value is None for value in key)][number] = key
     found: list[Any] = [None] * len(keys)
-    for (model, _), group in sorted(groups.items(), key=lambda item: item[0][0].name):
+    for model, nulls in sorted(groups, key=_name_group):
+        group = groups[model, nulls]
         numbers = [*group]
         for start, matching in _select_matching(model, names, [*group.values()]):
             query = matching.options(*reading.options(model))
             if lock and model.can_lock:  # A fixed order avoids deadlocks.
                 query = query.order_by(*model.key_attributes)
                 query = query.with_for_update(of=model.mapper.primary_key[0], key_share=True)
-            for row in session.execute(query).unique(lambda row: (id(row[0]), *row[1])):
-                columns: tuple[Any, ...] = tuple(row)
-                for position in columns[1]:
-                    found[numbers[start + position - 1]] = columns[0]
+            rows: Any = session.execute(query).unique(_identify)
+            for stored, positions in rows:
+                for position in positions:
+                    found[numbers[start + position - 1]] = stored
     for stored in found:
         if stored is not None and stored in session:
             session.expunge(stored)  # The caller's object takes over the identity.
     return found
+
+
+def _name_group(key: tuple[ModelInfo[Any], tuple[bool, ...]]) -> str:
+    model, _ = key
+    return model.name
+
+
+def _identify(row: Any) -> tuple[int, ...]:
+    stored, positions = row
+    return id(stored), *positions
 
 
 def _select_matching(model: ModelInfo[Any], names: Names, keys: list[Sequence[Any]]) -> Iterator[tuple[int, Any]]:

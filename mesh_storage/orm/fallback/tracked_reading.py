@@ -18,6 +18,7 @@ from mesh_storage.orm.eager_loading import find_relationship
 from mesh_storage.orm.fallback.reading import (
     Reader,
     fetch_unique,
+    list_entities,
     load_subclass_columns,
     sort_collections,
     start_loading,
@@ -42,7 +43,7 @@ class TrackedReader(Reader[M]):
         statement = cached((model, "tracked", self.for_update), self._select_by_key)
         parameters = {internal("key", number): value for number, value in enumerate(key)}
         rows = self._execute(statement.options(*self._list_options()) if self.load else statement, parameters)
-        return rows[0][0] if rows else None
+        return next(iter(list_entities(rows)), None)
 
     def _select_by_key(self) -> Any:
         model = self.model
@@ -64,11 +65,12 @@ class TrackedReader(Reader[M]):
             rows = fetch_unique(self.session.execute(statement, parameters))
         finally:
             tracked.loaded = outer
-        entities = [row[0] for row in rows]
+        entities = list_entities(rows)
         if self.for_update or self.load or tracked.has_committed:
             self._refresh(entities, new)
-        for entity in entities if self.model.unlisted else ():
-            self.model.hide_unlisted(entity)
+        if self.model.unlisted:
+            for entity in entities:
+                self.model.hide_unlisted(entity)
         sort_collections(entities, self.load)
         return rows
 
@@ -94,8 +96,9 @@ class TrackedReader(Reader[M]):
             again.read_again(stale, [*requested, *others], overwrites_all=has_options)
             for state in stale:
                 tracked.note_relationships(state, [*names, *(other.key for other in others)], is_filtered=False)
-        for state in states if is_filtered else ():
-            tracked.note_relationships(state, names, is_filtered=True)
+        if is_filtered:
+            for state in states:
+                tracked.note_relationships(state, names, is_filtered=True)
 
     def read_again(
         self,
@@ -122,8 +125,9 @@ class TrackedReader(Reader[M]):
         for state, entity in renewed.items():
             if state.persistent:
                 self.session.expire(entity, state.mapper.column_attrs.keys())
-        for state in states if requested else ():
-            self.session.expire(state.obj(), [relationship.key for relationship in requested])
+        if requested:
+            for state in states:
+                self.session.expire(state.obj(), [relationship.key for relationship in requested])
         self.tracked.outdated.difference_update(renewed)
         model = self.model
         again = model.entities.where(model.has_any_key([state.identity or () for state in states]))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 
 import sqlalchemy as sa
@@ -139,7 +140,7 @@ class Writer:
         found = find_stored(self.reader, by, keys, lock=False)
         rows = [sa.inspect(stored).key for stored in found if stored is not None]
         if len(set(rows)) < len(rows):
-            raise _describe(entities[0])[1].duplicate_key(by)
+            raise _get_preparer(entities[0]).duplicate_key(by)
         return [*keyless, *zip(ordered, found, strict=True)]
 
     def _store(self, new: Sequence[Any], existing: Sequence[Any], *, may_retry: bool) -> bool:
@@ -173,7 +174,10 @@ class Writer:
         deleted: list[Any] = []
         differing: list[tuple[Any, dict[str, Any]]] = []
         keys: list[tuple[ModelInfo[Any], Sequence[Any]]] = []
-        for entity, seen in sorted(found, key=lambda pair: repr(sa.inspect(pair[1]).identity)):
+        by_identity = sorted(
+            ((repr(sa.inspect(seen).identity), entity, seen) for entity, seen in found), key=itemgetter(0)
+        )
+        for _, entity, seen in by_identity:
             model, preparer = _describe(entity)
             values = preparer.replaced_values(instance_dict(entity))
             if _find_differences(model, values, seen):
@@ -184,7 +188,10 @@ class Writer:
                 replaced.append(entity)
         # The rows were read without a lock, and another transaction may have changed them since. Lock and reread the
         # rows before deciding which values to write.
-        locked = find_stored(self.reader, keys[0][0].keys, keys, lock=True) if keys else []
+        locked: list[Any] = []
+        if keys:
+            model, _ = keys[0]
+            locked = find_stored(self.reader, model.keys, keys, lock=True)
         for (entity, values), stored in zip(differing, locked, strict=True):
             if stored is not None:
                 self._adopt(entity, stored, _find_differences(model_of(entity.__class__), values, stored))
@@ -196,7 +203,7 @@ class Writer:
         self.sent.append(prepare_new(self.session, entity))
 
     def _check(self, entity: Any, values: dict[str, Any], required: Collection[str] = ()) -> None:
-        self.sent.append(_describe(entity)[1].check_for_session(entity, values, required))
+        self.sent.append(_get_preparer(entity).check_for_session(entity, values, required))
 
     def _mark_changes(self, entity: Any, values: Mapping[str, Any], expected: object) -> None:
         """Adjust a stored object's pending changes so that they match `values` exactly."""
@@ -301,8 +308,9 @@ def load_generated(session: Session, new: Sequence[Any], existing: Sequence[Any]
             del state.dict[name]
             state.expired_attributes.add(name)
         missing = _missing_columns(state)
-        for name in missing - state.expired_attributes if is_new else ():
-            state.dict[name] = None
+        if is_new:
+            for name in missing - state.expired_attributes:
+                state.dict[name] = None
         if (not is_new and missing) or not missing.isdisjoint(state.expired_attributes):
             incomplete.append(entity)
     if incomplete:
@@ -315,6 +323,10 @@ def _describe(entity: Any) -> tuple[ModelInfo[Any], WritePreparer[Any]]:
     """Return the `ModelInfo` and `WritePreparer` of an object, whose class may extend the repository's model."""
     model = model_of(entity.__class__)
     return model, preparer_of(model)
+
+
+def _get_preparer(entity: Any) -> WritePreparer[Any]:
+    return preparer_of(model_of(entity.__class__))
 
 
 def _missing_columns(state: InstanceState[Any]) -> set[str]:

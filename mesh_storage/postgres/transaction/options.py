@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, Literal, NamedTuple, get_args
 
 from mesh_storage.errors import InvalidInputError, StorageTimeoutError
@@ -90,18 +91,16 @@ class TransactionOptions(NamedTuple):
         return self.isolation in ("repeatable read", "serializable")
 
 
-def _build_begin(level: Isolation | None, *, read_only: bool) -> tuple[bytes, ...]:
-    return (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{' READ ONLY' * read_only}".encode(),)
+@cache
+def build_begin(level: Isolation | None, *, read_only: bool) -> tuple[bytes, ...]:
+    mode = " READ ONLY" if read_only else ""
+    return (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{mode}".encode(),)
 
 
-DEFAULT_OPTIONS = {False: TransactionOptions(), True: TransactionOptions(read_only=True)}
-"""The default options that most units of work use, keyed by `read_only`."""
-BEGIN: dict[tuple[Isolation | None, bool], tuple[bytes, ...]] = {
-    (level, read_only): _build_begin(level, read_only=read_only) for level in _ISOLATIONS for read_only in (False, True)
-}
-"""BEGIN statements, keyed by isolation level and `read_only`."""
-BEGIN_READ_WRITE = _build_begin(None, read_only=False)
-BEGIN_READ_ONLY = _build_begin(None, read_only=True)
+READ_WRITE = TransactionOptions()
+READ_ONLY = TransactionOptions(read_only=True)
+BEGIN_READ_WRITE = build_begin(None, read_only=False)
+BEGIN_READ_ONLY = build_begin(None, read_only=True)
 COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
 """The SQL for a commit, keyed by durability."""
 COMMIT_ON_CITUS = (

@@ -43,7 +43,7 @@ class SlowLog:
             "slow unit of work: %.3f s, opened at %s, used %s",
             seconds,
             location,
-            (", ".join(summary) or "nothing") + f" (and {number - 1} more like it)" * (number > 1),
+            (", ".join(summary) or "nothing") + (f" (and {number - 1} more like it)" if number > 1 else ""),
             extra={
                 "event": "slow_unit_of_work",
                 "duration_s": round(seconds, 3),

@@ -10,7 +10,7 @@ import math
 import pickle
 from collections.abc import Collection, Iterable
 from itertools import chain, islice, repeat
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from mesh_storage.errors import InvalidInputError
 
@@ -96,17 +96,20 @@ class _Measurer:
 
     def size(self, item: Any, depth: int = MAX_DEPTH) -> int:
         """Return the size of a value. If the size exceeds `MAX_VALUE_BYTES`, the result may be only a lower bound."""
-        if not issubclass(item.__class__, (str, *_CONTAINERS)):
+        if not isinstance(item, (str, *_CONTAINERS)):
             return _scalar_size(item)
-        size = len(item) if isinstance(item, str) and item.isascii() else self._known.get(id(item))
+        if isinstance(item, str) and item.isascii():
+            return len(item)
+        key = id(cast("object", item))
+        size = self._known.get(key)
         if size is None:
-            size = self._known[id(item)] = _utf8_size(item) if isinstance(item, str) else self._members(item, depth)
+            size = self._known[key] = _utf8_size(item) if isinstance(item, str) else self._members(item, depth)
         return size
 
     def _members(self, container: Any, depth: int) -> int:
         if depth == 0:
             raise InvalidInputError(f"{self._field} is nested deeper than {MAX_DEPTH} levels", field=self._field)
-        values: Collection[Any] = container.values() if issubclass(container.__class__, dict) else ()
+        values = _list_values(container)
         size = _MEMBER_BYTES * (1 + len(container) + len(values))
         with_numbers = size + _NUMBER_BYTES * len(container)
         if size <= MAX_VALUE_BYTES < with_numbers and set(map(type, container)) <= {int, float}:
@@ -140,6 +143,10 @@ def check_statement_size(field: str, size: int) -> None:
             f"{field} exceeds the limit of {MAX_STATEMENT_BYTES} bytes for one call; pass fewer or smaller values",
             field=field,
         )
+
+
+def _list_values(container: object) -> Collection[object]:
+    return cast("dict[object, object]", container).values() if isinstance(container, dict) else ()
 
 
 def _flat_size(members: list[Any]) -> int | None:

@@ -99,7 +99,9 @@ def missing(
     pairs = [(table, privilege) for table in needed if table in oids for privilege in needed[table]]
     if not pairs:
         return ()
-    listed = ", ".join(f"({oids[pair[0]]}, {literals(*pair, pair[1].partition(' ')[0])})" for pair in pairs)
+    listed = ", ".join(
+        f"({oids[name]}, {literals(name, privilege, privilege.partition(' ')[0])})" for name, privilege in pairs
+    )
     role_sql = literals(role) if role else "current_user"
     query = f"""
         SELECT name, words FROM (VALUES {listed}) AS needed (id, name, words, privilege)

@@ -197,12 +197,13 @@ class AsyncDirectPath(AsyncCallPath[M]):
         watcher = self._transaction.watcher
         if watcher is not None:
             watcher.watch(entities, self._model.has_eager_state)
-        for relationship in load if entities else ():
-            loader = Related(self._model, relationship)
-            query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
-            related = loader.give(entities, await self._transaction.fetch_all(*query))
-            if watcher is not None:
-                watcher.watch(related)
+        if entities:
+            for relationship in load:
+                loader = Related(self._model, relationship)
+                query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
+                related = loader.give(entities, await self._transaction.fetch_all(*query))
+                if watcher is not None:
+                    watcher.watch(related)
         return entities
 
     async def _add(self, entities: list[M]) -> list[M]:
@@ -337,9 +338,8 @@ class AsyncDirectPath(AsyncCallPath[M]):
                 continue
             values = [updates[index] for index in indexes]
             statement = statements.replace(values, by, [outdated[index] for index in indexes])
-            for row in await self._write(statement, values):
-                position = row[-1]
-                updated[indexes[position]] = row[:-1]
+            for *columns, position in await self._write(statement, values):
+                updated[indexes[position]] = tuple(columns)
         return updated
 
     async def _compare(

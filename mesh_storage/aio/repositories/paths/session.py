@@ -70,7 +70,7 @@ class AsyncSessionPath(AsyncCallPath[M]):
         self, listing: Listing[M], load: Sequence[Any], place: KeysetPosition | None, size: int, wanted: int
     ) -> tuple[Sequence[Row], Iterable[M]]:
         rows = await self._read(lambda reader: reader.select_page(listing, place, size), load)
-        return rows, [row[0] for row in rows[:wanted]]
+        return rows, [entity for entity, *_ in rows[:wanted]]
 
     async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:  # noqa: ARG002 - as in `look_up`
         return await self._read(lambda reader: reader.count(criteria))
