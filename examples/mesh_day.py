@@ -37,11 +37,12 @@ from mesh_storage import (
 
 JOIN_KEY = "an example, not a secret"
 BATCH = 1000
+Exchange = Callable[[MeshStorage, Network, dict[str, Node]], None]
 
 
-def main() -> None:
+def main(description: str | None, exchange: Exchange) -> None:
     """Simulate the day, print the report, and draw the network."""
-    options = arguments(__doc__)
+    options = arguments(description)
     network: Network = options.network
     url = os.environ.get("MESH_STORAGE_URL")
     if url:
@@ -52,12 +53,12 @@ def main() -> None:
         with step("Starting a temporary PostgreSQL server"):
             storage = MeshStorage.open("memory:")
     with storage:
-        failure = run(storage, network)
+        failure = run(storage, network, exchange)
     picture = save(draw(network, failure), network.name, options.picture)
     print(f"\nA picture of it, to open in a browser: {picture}")
 
 
-def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
+def run(storage: MeshStorage, network: Network, exchange: Exchange) -> LinkFailure | None:
     """Simulate one day of a network, print the report, and return the link failure, if there was one."""
     with step(f"Simulating a day of {in_short(network)}"):
         with storage.begin() as uow:
@@ -70,10 +71,7 @@ def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
         with storage.begin() as uow:
             uow.runtime_config.put("gossip.interval_ms", 500)
             uow.runtime_config.put("gossip.fanout", min(3, len(nodes) - 1))
-        for batch in batches(all_pairs(network), BATCH):
-            storage.run(partial(send, batch))
-        for city, node in nodes.items():
-            receive(storage, city, node)
+        exchange(storage, network, nodes)
         # Do not use `storage.run` here, because it retries automatically. A retry would read the log's last index
         # again, and could append the same entries a second time.
         with storage.begin() as uow:
@@ -168,6 +166,14 @@ def batches(messages: Iterator[Message], size: int) -> Iterator[list[Message]]:
             batch = []
     if batch:
         yield batch
+
+
+def exchange_messages(storage: MeshStorage, network: Network, nodes: dict[str, Node]) -> None:
+    """Send a message from each city to every other, and receive them all."""
+    for batch in batches(all_pairs(network), BATCH):
+        storage.run(partial(send, batch))
+    for city, node in nodes.items():
+        receive(storage, city, node)
 
 
 def send(batch: list[Message], uow: UnitOfWork) -> None:
@@ -275,4 +281,4 @@ def collect_facts(storage: MeshStorage, mesh_id: str, *, undone: bool) -> Facts:
 
 
 if __name__ == "__main__":
-    main()
+    main(__doc__, exchange_messages)

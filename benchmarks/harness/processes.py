@@ -4,44 +4,18 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import time
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import psycopg
 
-_INTERVAL_S = 0.05
 _TICKS = os.sysconf("SC_CLK_TCK")
-
-
-def forget_peak() -> None:
-    """Reset the peak memory counter of this process."""
-    Path("/proc/self/clear_refs").write_text("5")
-
-
-def peak(pid: int | str = "self") -> int:
-    """Return the peak resident memory of a process, in bytes."""
-    return _status(pid, "VmHWM")
 
 
 def resident(pid: int | str = "self") -> int:
     """Return the current resident memory of a process, in bytes."""
     return _status(pid, "VmRSS")
-
-
-def run(command: Sequence[str | Path]) -> int:
-    """Run a command and return the peak total RSS of its process tree in bytes, counting shared pages per process."""
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
-        peak_bytes = 0
-        while process.poll() is None:
-            peak_bytes = max(peak_bytes, sum(_status(each, "VmRSS") for each in _with_descendants(process.pid)))
-            time.sleep(_INTERVAL_S)
-    if process.returncode:
-        raise subprocess.CalledProcessError(process.returncode, command)
-    return peak_bytes
 
 
 def cpu(pid: int) -> float:

@@ -23,7 +23,7 @@ import pytest
 
 import benchmarks.workloads
 from benchmarks import __main__ as command
-from benchmarks import disk, large, page, retention
+from benchmarks import disk, page
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.measurement import Measurement
@@ -169,48 +169,6 @@ def test_benchmark_only_option_selects_workloads(
         for arguments in documented("benchmarks"):
             command.main(arguments)
             assert f"\n{arguments[arguments.index('--only') + 1]}" in capsys.readouterr().out
-
-
-@needs_linux("the benchmark reads /proc")
-def test_large_table_benchmark_reports_results_for_each_size(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    figures = tmp_path / "figures.json"
-    (shown,) = documented("benchmarks.large")
-    arguments = ["--ordered", "--server", "shared_buffers=8MB", "--batch", "700", "--purge", "150"]
-    large.main([*shown, *arguments, "--json", str(figures)])
-    head, _, *lines = capsys.readouterr().out.splitlines()
-    assert head == "| messages | 2,000 | 4,000 | 2.00 |"
-    assert len(lines) == 24
-    small, big = json.loads(figures.read_text())
-    for cost in (one[name] for one in (small, big) for name in ("store", "count", "stream", "backup", "purge")):
-        assert 0 < cost["seconds"] < math.inf
-        assert 0 <= cost["cpu"]
-        assert cost["peak"] > 2**20
-    assert [small["purged"], big["purged"]] == [200, 400]
-    assert 0 < small["purge_slowest"] < small["purge"]["seconds"]
-    assert small["table"] < big["table"]
-    assert small["backup_size"] < big["backup_size"]
-
-
-@needs_linux("the benchmark reads /proc")
-def test_retention_benchmark_reports_samples_and_purges_old_messages(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    figures = tmp_path / "figures.json"
-    (shown,) = documented("benchmarks.retention")
-    arguments = ["--writers", "2", "--batch", "20", "--keep", "1", "--set", "mesh_messages:fillfactor=90"]
-    retention.main([*shown, *arguments, "--deliveries", "--json", str(figures)])
-    *printed, conclusion = capsys.readouterr().out.splitlines()
-    samples = json.loads(figures.read_text())
-    assert len(printed) == 2 + len(samples) + 1
-    assert conclusion.startswith("Size after ")
-    last = samples[-1]
-    assert last["sent"] > 0
-    assert 0 < last["median"] <= last["late"] <= last["slowest"]
-    assert last["tables"]["mesh_messages"]["heap"] > 0
-    assert last["tables"]["mesh_deliveries"]["indexes"] > 4 * 8192  # Each empty index takes one page.
-    assert last["overdue"] < sum(sample["sent"] * 3 for sample in samples), "some have been removed"
 
 
 def test_scaling_docs_match_recorded_disk_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

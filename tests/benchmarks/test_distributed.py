@@ -9,15 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import distributed
 from benchmarks.fleet import report, scale_out
 from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.ordering import audit_order
 from benchmarks.fleet.outage import OutageLog, count_lost
 from benchmarks.fleet.plan import Plan
 from benchmarks.fleet.report import EventCpu, OrderFindings, OutageDamage
-from benchmarks.fleet.server import start_citus, start_server
-from benchmarks.workloads.distributed_client import OPERATIONS
+from benchmarks.fleet.server import start_citus
 from mesh_storage import MeshStorage, Message
 from mesh_storage.testing import Databases
 from tests.support.platforms import needs_linux
@@ -34,13 +32,6 @@ def test_workers_table_projects_each_run_from_its_own_control():
     _, _, partitioned, coordinator = scale_out.format_table([*runs, run("coordinator", 100, 200, [50])]).splitlines()
     assert partitioned.endswith("| 3 | 180 µs | 50 µs | 10 µs | 3.00 | 18.0 |")
     assert coordinator.endswith("| 1 | 100 µs | 50 µs | 200 µs | 0.50 | 0.5 |")
-
-
-def test_cost_table_compares_with_the_single_server_and_the_previous_release() -> None:
-    single = {"old": dict.fromkeys(OPERATIONS, (10, 30)), "new": dict.fromkeys(OPERATIONS, (10, 20))}
-    cluster = {"old": dict.fromkeys(OPERATIONS, (50, 50, 50, 50)), "new": dict.fromkeys(OPERATIONS, (10, 5, 2, 3))}
-    table = distributed.format_table({0: single, 2: cluster}, "old")
-    assert table.endswith("| 2 | new | 10.0 µs | 5.0 µs | 5.0 µs | 20.0 µs | 0.250 | 0.100 |")
 
 
 def test_outage_audit_finds_lost_heartbeats_and_acknowledgements(mesh_storage_databases: Databases) -> None:
@@ -94,15 +85,6 @@ def test_rebalance_fails_for_each_broken_guarantee(fault: dict[str, object]) -> 
     passed = replace(recorded, plan=plan, unfinished=0, damage=OutageDamage(1, 0, 0), order=OrderFindings(9, 0))
     assert not passed.find_violations()
     assert replace(passed, **fault).find_violations()
-
-
-@pytest.mark.slow
-@needs_linux("the benchmark reads /proc")
-def test_cost_benchmark_measures_every_operation_on_a_single_server() -> None:
-    with start_server() as server:
-        costs = distributed.measure(server, {"new": ROOT}, tasks=4, seconds=0.1)["new"]
-    assert list(costs) == list(OPERATIONS)
-    assert all(client > 0 for client, _ in costs.values())
 
 
 @needs_citus
