@@ -9,7 +9,6 @@ database. The script can be run repeatedly on the same database.
 from __future__ import annotations
 
 import asyncio
-import os
 
 from mesh_day import BATCH, all_pairs, batches, main
 from network import Network
@@ -39,7 +38,7 @@ async def receive(storage: AsyncMeshStorage, city: str, node: Node) -> None:
 
 def exchange(storage: MeshStorage, network: Network, nodes: dict[str, Node]) -> None:
     """Open the same database with the async API for the exchange."""
-    asyncio.run(exchange_concurrently(os.environ.get("MESH_STORAGE_URL") or storage.url, network, nodes))
+    asyncio.run(exchange_concurrently(storage.url, network, nodes))
 
 
 if __name__ == "__main__":

@@ -5,235 +5,151 @@ from typing import TYPE_CHECKING
 from mesh_storage import pickle_compat
 from mesh_storage.version import __version__ as __version__
 
-if TYPE_CHECKING:
-    from mesh_storage.backup.arguments import Progress, Report
-    from mesh_storage.backup.manifest import Manifest
-    from mesh_storage.changefeed.types import Batch, Change, Watchable
-    from mesh_storage.errors import (
-        AlreadyExistsError,
-        ClosedError,
-        Committed,
-        CompactedError,
-        ConfigurationError,
-        ConflictError,
-        InvalidInputError,
-        MeshStorageError,
-        MissingReferenceError,
-        NotFoundError,
-        SchemaMismatchError,
-        SerializationError,
-        StorageTimeoutError,
-        UnavailableError,
-    )
-    from mesh_storage.health import Health, ReplicaHealth
-    from mesh_storage.messaging.consumer_options import Stop
-    from mesh_storage.messaging.sql.outcomes import Result
-    from mesh_storage.messaging.types import Backlog, Claims, Delivery, State
-    from mesh_storage.models import JSON
-    from mesh_storage.nodes.filters import NodeFilters, NodeOrder
-    from mesh_storage.nodes.route_directions import RouteDirection
-    from mesh_storage.nodes.selectors import Selector
-    from mesh_storage.orm.criteria_cache import Criterion
-    from mesh_storage.orm.keyset import OrderBy
-    from mesh_storage.orm.model_info import ForUpdate
-    from mesh_storage.orm.session_class import SessionClass
-    from mesh_storage.postgres.transaction.options import Durability, Isolation
-    from mesh_storage.raft.types import HardState, Snapshot
-    from mesh_storage.retention_sql import Maintained
-    from mesh_storage.settings import Settings, SslMode
-    from mesh_storage.sharding.partitions import partition
-    from mesh_storage.sync.cache.repositories import (
-        Cached,
-        CachedMeshes,
-        CachedNodes,
-        CachedRepository,
-        CachedRoutes,
-        CachedRoutingTable,
-        CachedRuntimeConfig,
-    )
-    from mesh_storage.sync.direct.view import StorageView
-    from mesh_storage.sync.lease import Lease
-    from mesh_storage.sync.mirror import Mirror
-    from mesh_storage.sync.repositories.delivery_queue import DeliveryIterator
-    from mesh_storage.sync.repositories.model import Load
-    from mesh_storage.sync.storage import MeshStorage
-    from mesh_storage.sync.unit_of_work import UnitOfWork
-    from mesh_storage.tables.pagination import Page
-    from mesh_storage.telemetry import Telemetry
-    from mesh_storage.util.durations import Duration
-
 pickle_compat.register_former_modules()
+
+if TYPE_CHECKING:
+    from mesh_storage.backup.arguments import Progress as Progress
+    from mesh_storage.backup.arguments import Report as Report
+    from mesh_storage.backup.manifest import Manifest as Manifest
+    from mesh_storage.changefeed.types import Batch as Batch
+    from mesh_storage.changefeed.types import Change as Change
+    from mesh_storage.changefeed.types import Watchable as Watchable
+    from mesh_storage.errors import AlreadyExistsError as AlreadyExistsError
+    from mesh_storage.errors import ClosedError as ClosedError
+    from mesh_storage.errors import Committed as Committed
+    from mesh_storage.errors import CompactedError as CompactedError
+    from mesh_storage.errors import ConfigurationError as ConfigurationError
+    from mesh_storage.errors import ConflictError as ConflictError
+    from mesh_storage.errors import InvalidInputError as InvalidInputError
+    from mesh_storage.errors import MeshStorageError as MeshStorageError
+    from mesh_storage.errors import MissingReferenceError as MissingReferenceError
+    from mesh_storage.errors import NotFoundError as NotFoundError
+    from mesh_storage.errors import SchemaMismatchError as SchemaMismatchError
+    from mesh_storage.errors import SerializationError as SerializationError
+    from mesh_storage.errors import StorageTimeoutError as StorageTimeoutError
+    from mesh_storage.errors import UnavailableError as UnavailableError
+    from mesh_storage.health import Health as Health
+    from mesh_storage.health import ReplicaHealth as ReplicaHealth
+    from mesh_storage.messaging.consumer_options import Stop as Stop
+    from mesh_storage.messaging.sql.outcomes import Result as Result
+    from mesh_storage.messaging.types import Backlog as Backlog
+    from mesh_storage.messaging.types import Claims as Claims
+    from mesh_storage.messaging.types import Delivery as Delivery
+    from mesh_storage.messaging.types import State as State
+    from mesh_storage.models import JSON as JSON
+    from mesh_storage.nodes.filters import NodeFilters as NodeFilters
+    from mesh_storage.nodes.filters import NodeOrder as NodeOrder
+    from mesh_storage.nodes.route_directions import RouteDirection as RouteDirection
+    from mesh_storage.nodes.selectors import Selector as Selector
+    from mesh_storage.orm.criteria_cache import Criterion as Criterion
+    from mesh_storage.orm.keyset import OrderBy as OrderBy
+    from mesh_storage.orm.model_info import ForUpdate as ForUpdate
+    from mesh_storage.orm.session_class import SessionClass as SessionClass
+    from mesh_storage.postgres.transaction.options import Durability as Durability
+    from mesh_storage.postgres.transaction.options import Isolation as Isolation
+    from mesh_storage.raft.types import HardState as HardState
+    from mesh_storage.raft.types import Snapshot as Snapshot
+    from mesh_storage.retention_sql import Maintained as Maintained
+    from mesh_storage.settings import Settings as Settings
+    from mesh_storage.settings import SslMode as SslMode
+    from mesh_storage.sharding.partitions import partition as partition
+    from mesh_storage.sync.cache.repositories import Cached as Cached
+    from mesh_storage.sync.cache.repositories import CachedMeshes as CachedMeshes
+    from mesh_storage.sync.cache.repositories import CachedNodes as CachedNodes
+    from mesh_storage.sync.cache.repositories import CachedRepository as CachedRepository
+    from mesh_storage.sync.cache.repositories import CachedRoutes as CachedRoutes
+    from mesh_storage.sync.cache.repositories import CachedRoutingTable as CachedRoutingTable
+    from mesh_storage.sync.cache.repositories import CachedRuntimeConfig as CachedRuntimeConfig
+    from mesh_storage.sync.direct.view import StorageView as StorageView
+    from mesh_storage.sync.lease import Lease as Lease
+    from mesh_storage.sync.mirror import Mirror as Mirror
+    from mesh_storage.sync.repositories.delivery_queue import DeliveryIterator as DeliveryIterator
+    from mesh_storage.sync.repositories.model import Load as Load
+    from mesh_storage.sync.storage import MeshStorage as MeshStorage
+    from mesh_storage.sync.unit_of_work import UnitOfWork as UnitOfWork
+    from mesh_storage.tables.pagination import Page as Page
+    from mesh_storage.telemetry import Telemetry as Telemetry
+    from mesh_storage.util.durations import Duration as Duration
 
 # Generated by make generate. Do not edit.
 if TYPE_CHECKING:
-    from mesh_storage.models import (
-        ConfigEntry,
-        LogEntry,
-        Mesh,
-        Message,
-        Node,
-        NodeState,
-        Route,
-        RoutingEntry,
-        StateEntry,
-    )
-    from mesh_storage.sync.repositories import (
-        ChangeRepository,
-        ConsensusLogRepository,
-        MeshRepository,
-        MessageRepository,
-        ModelRepository,
-        NodeRepository,
-        NodeStateRepository,
-        RouteRepository,
-        RoutingTableRepository,
-        RuntimeConfigRepository,
-        StateRepository,
-    )
+    from mesh_storage.models import ConfigEntry as ConfigEntry
+    from mesh_storage.models import LogEntry as LogEntry
+    from mesh_storage.models import Mesh as Mesh
+    from mesh_storage.models import Message as Message
+    from mesh_storage.models import Node as Node
+    from mesh_storage.models import NodeState as NodeState
+    from mesh_storage.models import Route as Route
+    from mesh_storage.models import RoutingEntry as RoutingEntry
+    from mesh_storage.models import StateEntry as StateEntry
+    from mesh_storage.sync.repositories import ChangeRepository as ChangeRepository
+    from mesh_storage.sync.repositories import ConsensusLogRepository as ConsensusLogRepository
+    from mesh_storage.sync.repositories import MeshRepository as MeshRepository
+    from mesh_storage.sync.repositories import MessageRepository as MessageRepository
+    from mesh_storage.sync.repositories import ModelRepository as ModelRepository
+    from mesh_storage.sync.repositories import NodeRepository as NodeRepository
+    from mesh_storage.sync.repositories import NodeStateRepository as NodeStateRepository
+    from mesh_storage.sync.repositories import RouteRepository as RouteRepository
+    from mesh_storage.sync.repositories import RoutingTableRepository as RoutingTableRepository
+    from mesh_storage.sync.repositories import RuntimeConfigRepository as RuntimeConfigRepository
+    from mesh_storage.sync.repositories import StateRepository as StateRepository
 
-__all__ = [
-    "ChangeRepository",
-    "ConfigEntry",
-    "ConsensusLogRepository",
-    "LogEntry",
-    "Mesh",
-    "MeshRepository",
-    "Message",
-    "MessageRepository",
-    "ModelRepository",
-    "Node",
-    "NodeRepository",
-    "NodeState",
-    "NodeStateRepository",
-    "Route",
-    "RouteRepository",
-    "RoutingEntry",
-    "RoutingTableRepository",
-    "RuntimeConfigRepository",
-    "StateEntry",
-    "StateRepository",
-]
-# End of generated code.
-__all__ += [
-    "JSON",
-    "AlreadyExistsError",
-    "Backlog",
-    "Batch",
-    "Cached",
-    "CachedMeshes",
-    "CachedNodes",
-    "CachedRepository",
-    "CachedRoutes",
-    "CachedRoutingTable",
+_EXPORTS = {
+    "backup.arguments": "Progress Report",
+    "backup.manifest": "Manifest",
+    "changefeed.types": "Batch Change Watchable",
+    "errors": "AlreadyExistsError ClosedError Committed CompactedError ConfigurationError ConflictError "
+    "InvalidInputError MeshStorageError MissingReferenceError NotFoundError SchemaMismatchError "
+    "SerializationError StorageTimeoutError UnavailableError",
+    "health": "Health ReplicaHealth",
+    "messaging.consumer_options": "Stop",
+    "messaging.sql.outcomes": "Result",
+    "messaging.types": "Backlog Claims Delivery State",
+    "models": "ConfigEntry JSON LogEntry Mesh Message Node NodeState Route RoutingEntry StateEntry",
+    "nodes.filters": "NodeFilters NodeOrder",
+    "nodes.route_directions": "RouteDirection",
+    "nodes.selectors": "Selector",
+    "orm.criteria_cache": "Criterion",
+    "orm.keyset": "OrderBy",
+    "orm.model_info": "ForUpdate",
+    "orm.session_class": "SessionClass",
+    "postgres.transaction.options": "Durability Isolation",
+    "raft.types": "HardState Snapshot",
+    "retention_sql": "Maintained",
+    "settings": "Settings SslMode",
+    "sharding.partitions": "partition",
+    "sync.cache.repositories": "Cached CachedMeshes CachedNodes CachedRepository CachedRoutes CachedRoutingTable "
     "CachedRuntimeConfig",
-    "Change",
-    "Claims",
-    "ClosedError",
-    "Committed",
-    "CompactedError",
-    "ConfigurationError",
-    "ConflictError",
-    "Criterion",
-    "Delivery",
-    "DeliveryIterator",
-    "Durability",
-    "Duration",
-    "ForUpdate",
-    "HardState",
-    "Health",
-    "InvalidInputError",
-    "Isolation",
-    "Lease",
-    "Load",
-    "Maintained",
-    "Manifest",
-    "MeshStorage",
-    "MeshStorageError",
-    "Mirror",
-    "MissingReferenceError",
-    "NodeFilters",
-    "NodeOrder",
-    "NotFoundError",
-    "OrderBy",
-    "Page",
-    "Progress",
-    "ReplicaHealth",
-    "Report",
-    "Result",
-    "RouteDirection",
-    "SchemaMismatchError",
-    "Selector",
-    "SerializationError",
-    "SessionClass",
-    "Settings",
-    "Snapshot",
-    "SslMode",
-    "State",
-    "Stop",
-    "StorageTimeoutError",
-    "StorageView",
-    "Telemetry",
-    "UnavailableError",
-    "UnitOfWork",
-    "Watchable",
-    "partition",
-]
+    "sync.direct.view": "StorageView",
+    "sync.lease": "Lease",
+    "sync.mirror": "Mirror",
+    "sync.repositories": "ChangeRepository ConsensusLogRepository MeshRepository MessageRepository ModelRepository "
+    "NodeRepository NodeStateRepository RouteRepository RoutingTableRepository "
+    "RuntimeConfigRepository StateRepository",
+    "sync.repositories.delivery_queue": "DeliveryIterator",
+    "sync.repositories.model": "Load",
+    "sync.storage": "MeshStorage",
+    "sync.unit_of_work": "UnitOfWork",
+    "tables.pagination": "Page",
+    "telemetry": "Telemetry",
+    "util.durations": "Duration",
+}
+# End of generated code.
 
 if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` would accept any attribute name.
-    _MODULES = ("errors", "models", "settings", "health", "telemetry", "schema")
-    _OF = {
-        "Backlog": "messaging.types",
-        "Batch": "changefeed.types",
-        "Change": "changefeed.types",
-        "Claims": "messaging.types",
-        "Committed": "errors",
-        "Criterion": "orm.criteria_cache",
-        "Delivery": "messaging.types",
-        "DeliveryIterator": "sync.repositories.delivery_queue",
-        "Durability": "postgres.transaction.options",
-        "Duration": "util.durations",
-        "ForUpdate": "orm.model_info",
-        "HardState": "raft.types",
-        "Isolation": "postgres.transaction.options",
-        "RouteDirection": "nodes.route_directions",
-        "Lease": "sync.lease",
-        "Load": "sync.repositories.model",
-        "Maintained": "retention_sql",
-        "Manifest": "backup.manifest",
-        "MeshStorage": "sync.storage",
-        "Mirror": "sync.mirror",
-        "NodeFilters": "nodes.filters",
-        "NodeOrder": "nodes.filters",
-        "Selector": "nodes.selectors",
-        "OrderBy": "orm.keyset",
-        "Page": "tables.pagination",
-        "Progress": "backup.arguments",
-        "Report": "backup.arguments",
-        "Result": "messaging.sql.outcomes",
-        "SessionClass": "orm.session_class",
-        "Snapshot": "raft.types",
-        "SslMode": "settings",
-        "State": "messaging.types",
-        "Stop": "messaging.consumer_options",
-        "StorageView": "sync.direct.view",
-        "UnitOfWork": "sync.unit_of_work",
-        "Watchable": "changefeed.types",
-        "partition": "sharding.partitions",
-    }
+    _MODULES = {name: module for module, names in _EXPORTS.items() for name in names.split()}
+    __all__ = [*_MODULES]
 
     def __getattr__(name: str) -> object:
         """Import a public name lazily on first access, so that `mesh-storage --help` starts quickly."""
         from importlib import import_module
 
-        if name in (*_MODULES, "asgi"):
+        if name in ("asgi", "errors", "health", "models", "schema", "settings", "telemetry"):
             return import_module(f"{__name__}.{name}")
-        if name in __all__:
-            for module in [_OF[name]] if name in _OF else (*_MODULES, "sync.repositories", "sync.cache.repositories"):
-                exported = vars(import_module(f"{__name__}.{module}"))
-                if name in exported:
-                    globals()[name] = exported[name]
-                    return exported[name]
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        globals()[name] = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+        return globals()[name]
 
     def __dir__() -> list[str]:
         """List the public names, including those that have not been imported yet."""

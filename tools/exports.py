@@ -33,14 +33,31 @@ def find_classes(*patterns: str) -> dict[str, str]:
     }
 
 
-def format_exports(modules: dict[str, str], *, is_lazy: bool = False) -> str:
-    """Return the imports and the `__all__` for names that are mapped to their modules."""
-    imports = "".join(f"from {module} import {name}\n" for name, module in modules.items())
-    imports = f"if TYPE_CHECKING:\n{textwrap.indent(imports, '    ')}" if is_lazy else f"# isort: split\n{imports}"
-    code = f"{imports}\n__all__ = {sorted(modules)}\n"
+def format_code(code: str) -> str:
     for command in (["check", "--quiet", "--fix", "--select", "I,RUF022"], ["format"]):
         code = subprocess.check_output([RUFF, *command, "-"], input=code, text=True, cwd=ROOT)
     return code
+
+
+def format_exports(modules: dict[str, str]) -> str:
+    """Return the imports and the `__all__` for names that are mapped to their modules."""
+    imports = "".join(f"from {module} import {name}\n" for name, module in modules.items())
+    return format_code(f"# isort: split\n{imports}\n__all__ = {sorted(modules)}\n")
+
+
+def format_lazy_exports(modules: dict[str, str]) -> str:
+    """Return the top-level imports of these names, and the table that also lists the handwritten imports above them."""
+    handwritten, _, _ = (PACKAGE / "__init__.py").read_text(encoding="utf-8").partition("# Generated")
+    found = {name: module for module, name in re.findall(r"^    from (\S+) import (\w+) as", handwritten, re.MULTILINE)}
+    names: dict[str, list[str]] = {}
+    for name, module in sorted((found | modules).items()):
+        names.setdefault(module.removeprefix("mesh_storage."), []).append(name)
+    table = ""
+    for module in sorted(names):
+        parts = textwrap.wrap(" ".join(names[module]), 110 - len(module), drop_whitespace=False)
+        table += f"{module!r}: {' '.join(map(repr, parts))},\n"
+    imports = "".join(f"    from {module} import {name} as {name}\n" for name, module in modules.items())
+    return format_code(f"if TYPE_CHECKING:\n{imports}\n_EXPORTS = {{{table}}}\n")
 
 
 def build_blocks() -> dict[Path, str]:
@@ -63,7 +80,7 @@ def build_blocks() -> dict[Path, str]:
     view = textwrap.dedent("".join(match[0] for match in attributes)).replace("_OnFirstUse", "_Repository")
     view = view.replace("_Repository(Async", "_Repository(repositories.Async")
     return {
-        PACKAGE / "__init__.py": format_exports(public, is_lazy=True),
+        PACKAGE / "__init__.py": format_lazy_exports(public),
         PACKAGE / "aio/__init__.py": format_exports(dict.fromkeys(repositories, "mesh_storage.aio.repositories")),
         PACKAGE / "aio/direct/view.py": view,
         PACKAGE / "aio/repositories/__init__.py": format_exports(repositories),
