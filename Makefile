@@ -63,7 +63,7 @@ test-slow: install ## Run the other tests: timers, dedicated servers, subprocess
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended' tests/chaos
 
 test-all: test-versions test-pairs ## Test every supported Python, PostgreSQL and dependency version
-	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow tests/embedded $(SERVER_TESTS)
+	KILL_EVERY=12 $(BIN)/python -m tools.test_pairs 3.14:15 -- -n 2 --dist worksteal -m slow $(SERVER_TESTS)
 
 test-pairs: install ## Run all but the slow tests on Python 3.11 to 3.15 and PostgreSQL 15 to 19, or on one pair: PAIRS=3.12:17
 	$(BIN)/python -m tools.test_pairs $(PAIRS) -- -n 2 --dist worksteal $(or $(T),-m 'not slow')
@@ -76,13 +76,14 @@ test-versions: install ## Run the dependency-sensitive tests with the lowest and
 
 # Tests that depend on the PostgreSQL version. The asyncio, uvloop and PgBouncer variants are excluded because they
 # send the same SQL as the remaining tests.
-SERVER_TESTS := $(addprefix tests/,backup changefeed direct errors history kv leases messaging nodes postgres raft \
-	replicas repositories schema tenants transactions cache/test_cached_reads.py orm/test_columns.py storage/test_health.py \
-	storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
+SERVER_TESTS := $(addprefix tests/,backup direct errors history postgres repositories schema tenants unit_of_work \
+	$(addprefix features/,changefeed kv leases messaging nodes raft cache/test_cached_reads.py) \
+	mapping/test_columns.py storage/test_health.py storage/test_health_under_faults.py telemetry/test_server_gauges.py) \
+	--ignore tests/unit_of_work/tracking \
 	-k 'not asyncio and not uvloop and not pgbouncer'
 
 test-matrix: install ## Run the server-dependent tests on PostgreSQL 15 to 19, where installed; QUICK=1 skips slow tests
-	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n $(JOBS) --dist worksteal $(or $(T),$(SERVER_TESTS)) $(if $(QUICK),-m 'not slow')
+	$(BIN)/python tools/test_matrix.py $(MATRIX) -- -n $(JOBS) --dist worksteal $(or $(T),$(SERVER_TESTS) --ignore tests/postgres/embedded) $(if $(QUICK),-m 'not slow')
 
 test-citus: install ## Run the Citus tests on a temporary cluster or at CITUS_URL, in both modes or in MODE=coordinator|direct
 	$(BIN)/python -m tools.test_citus $(if $(MODE),--mode $(MODE)) $(T)

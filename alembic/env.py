@@ -15,8 +15,8 @@ from alembic.util import CommandError
 from sqlalchemy.dialects.postgresql import DOMAIN
 
 from mesh_storage import schema
-from mesh_storage.adapters.alembic import get_command, get_options
-from mesh_storage.adapters.alembic_lock import claim_environment
+from mesh_storage._adapters.alembic import get_command, get_options
+from mesh_storage._adapters.alembic_lock import claim_environment
 from mesh_storage.errors import ConfigurationError, ConflictError, MeshStorageError
 from mesh_storage.models import Base, alembic_hooks, table_names
 from mesh_storage.schema import deploy, table_lookup
@@ -25,7 +25,7 @@ from mesh_storage.schema.migrations.app_env import OFFLINE, short_errors
 from mesh_storage.schema.migrations.caller_connection import atomic, connection_of, query_value
 from mesh_storage.schema.privileges import api_roles, auto_grant
 from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied
-from mesh_storage.sync.bootstrap import require_session
+from mesh_storage.sync._lifecycle.bootstrap import require_session
 
 context = claim_environment(shared_context)
 config = context.config

@@ -13,9 +13,9 @@ from typing import Any
 
 from benchmarks.harness.samples import CONTENT
 from mesh_storage import Delivery, MeshStorage, Message
-from mesh_storage.messaging.scan_hints import BEGINNING
-from mesh_storage.messaging.sql import ack, claim, enqueue, settle
-from mesh_storage.postgres.statement import Step
+from mesh_storage._features.messaging.scan_hints import BEGINNING
+from mesh_storage._features.messaging.sql import ack, claim, enqueue, settle
+from mesh_storage._postgres.statement import Step
 
 Comparisons = dict[str, tuple[list[Step], list[Step]]]
 """The special and the general statements for the same work, by the name of the special form."""

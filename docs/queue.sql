@@ -5,7 +5,7 @@
 -- plans, and conditions such as `= ANY(ARRAY[...])` and `IS TRUE`.
 
 
--- mesh_storage/messaging/sql/claim.py
+-- mesh_storage/_features/messaging/sql/claim.py
 
 -- name: CLAIM
 -- plan: FORCED
@@ -804,7 +804,7 @@ FROM (
 CROSS JOIN key;
 
 
--- mesh_storage/messaging/sql/ack.py
+-- mesh_storage/_features/messaging/sql/ack.py
 
 -- name: ack(many_receivers=False)
 -- plan: FORCED
@@ -1042,7 +1042,7 @@ acknowledged AS (
 SELECT (SELECT count(*) FROM next), (SELECT count(*) FROM acknowledged);
 
 
--- mesh_storage/messaging/sql/enqueue.py
+-- mesh_storage/_features/messaging/sql/enqueue.py
 
 -- name: LOCK_LANES
 -- plan: FREE
@@ -1567,7 +1567,7 @@ SELECT count(*)
 FROM stored;
 
 
--- mesh_storage/messaging/sql/store.py
+-- mesh_storage/_features/messaging/sql/store.py
 
 -- name: STORE
 -- plan: FREE
@@ -1633,7 +1633,7 @@ ORDER BY m.id
 LIMIT 1;
 
 
--- mesh_storage/messaging/sql/settle.py
+-- mesh_storage/_features/messaging/sql/settle.py
 
 -- name: nack(many_receivers=False)
 -- plan: FORCED
@@ -1920,7 +1920,7 @@ USING following
 WHERE lane.receiver = ANY(ARRAY[following.receiver]) AND lane.key = following.key AND following.message_id IS NULL;
 
 
--- mesh_storage/messaging/sql/batches.py
+-- mesh_storage/_features/messaging/sql/batches.py
 
 -- name: count_attempts(many_receivers=False)
 -- plan: FORCED
@@ -1970,7 +1970,7 @@ WHERE d.message_id = ANY(ARRAY[lease.message_id]) AND d.receiver = lease.receive
     AND (d.state = 'leased' AND d.available_at > (SELECT clock_timestamp())) IS TRUE;
 
 
--- mesh_storage/messaging/sql/outcomes.py
+-- mesh_storage/_features/messaging/sql/outcomes.py
 
 -- name: KEEP
 -- plan: FREE
@@ -2376,7 +2376,7 @@ SELECT statement_timestamp(),
     ARRAY(SELECT id FROM mesh_messages AS m WHERE m.id = ANY((SELECT :id::text[])::text[]) AND true ORDER BY m.id);
 
 
--- mesh_storage/messaging/sql/discard.py
+-- mesh_storage/_features/messaging/sql/discard.py
 
 -- name: discard_expired(many_receivers=False)
 -- plan: FORCED
@@ -2798,7 +2798,7 @@ ORDER BY d.receiver, d.seq
 LIMIT :limit;
 
 
--- mesh_storage/messaging/due_cursor.py
+-- mesh_storage/_features/messaging/due_cursor.py
 
 -- name: POLL
 -- plan: FORCED
@@ -2828,7 +2828,7 @@ SELECT statement_timestamp(), pg_postmaster_start_time(), CAST(pg_current_snapsh
     );
 
 
--- mesh_storage/messaging/due_hint.py
+-- mesh_storage/_features/messaging/due_hint.py
 
 -- name: HINT
 -- plan: FREE
@@ -2867,7 +2867,7 @@ SELECT CAST(CAST('mesh_deliveries' AS regclass) AS oid),
     );
 
 
--- mesh_storage/messaging/sql/delete.py
+-- mesh_storage/_features/messaging/sql/delete.py
 
 -- name: DELETE.single_server
 -- plan: FORCED
@@ -3648,7 +3648,7 @@ SELECT (SELECT count(*) FROM deleted), ARRAY(SELECT message_id FROM settled WHER
 FROM heads;
 
 
--- mesh_storage/messaging/sql/purge.py
+-- mesh_storage/_features/messaging/sql/purge.py
 
 -- name: PURGE.single_server
 -- plan: FORCED
@@ -3758,7 +3758,7 @@ LEFT JOIN (
 ) AS next ON true;
 
 
--- mesh_storage/messaging/sql/sharded.py
+-- mesh_storage/_citus/queue_sql.py
 
 -- name: STORE
 -- plan: FREE
@@ -3825,7 +3825,7 @@ WHERE m.id = ANY(:id::text[]) AND m.to_node = ANY(:to_node::text[])
 ORDER BY m.id;
 
 
--- mesh_storage/messaging/sql/backlog.py
+-- mesh_storage/_features/messaging/sql/backlog.py
 
 -- name: list_open(state=None, of_one=False, newest_first=False, omits_orphans=False)
 -- plan: LISTING

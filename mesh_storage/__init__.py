@@ -2,18 +2,40 @@
 
 from typing import TYPE_CHECKING
 
-from mesh_storage import pickle_compat
+from mesh_storage._util import pickle_compat
 from mesh_storage.version import __version__ as __version__
 
 pickle_compat.register_former_modules()
 
 if TYPE_CHECKING:
+    from mesh_storage._citus.partitions import partition as partition
+    from mesh_storage._features.changefeed.types import Batch as Batch
+    from mesh_storage._features.changefeed.types import Change as Change
+    from mesh_storage._features.changefeed.types import Watchable as Watchable
+    from mesh_storage._features.messaging.consumer_options import Stop as Stop
+    from mesh_storage._features.messaging.sql.outcomes import Result as Result
+    from mesh_storage._features.messaging.types import Backlog as Backlog
+    from mesh_storage._features.messaging.types import Claims as Claims
+    from mesh_storage._features.messaging.types import Delivery as Delivery
+    from mesh_storage._features.messaging.types import State as State
+    from mesh_storage._features.nodes.filters import NodeFilters as NodeFilters
+    from mesh_storage._features.nodes.filters import NodeOrder as NodeOrder
+    from mesh_storage._features.nodes.route_directions import RouteDirection as RouteDirection
+    from mesh_storage._features.nodes.selectors import Selector as Selector
+    from mesh_storage._features.raft.types import HardState as HardState
+    from mesh_storage._features.raft.types import Snapshot as Snapshot
+    from mesh_storage._features.retention_sql import Maintained as Maintained
+    from mesh_storage._mapping.criteria_cache import Criterion as Criterion
+    from mesh_storage._mapping.keyset import OrderBy as OrderBy
+    from mesh_storage._mapping.model_info import ForUpdate as ForUpdate
+    from mesh_storage._mapping.pagination import Page as Page
+    from mesh_storage._mapping.session_path.session_class import SessionClass as SessionClass
+    from mesh_storage._postgres.transaction.options import Durability as Durability
+    from mesh_storage._postgres.transaction.options import Isolation as Isolation
+    from mesh_storage._util.durations import Duration as Duration
     from mesh_storage.backup.arguments import Progress as Progress
     from mesh_storage.backup.arguments import Report as Report
     from mesh_storage.backup.manifest import Manifest as Manifest
-    from mesh_storage.changefeed.types import Batch as Batch
-    from mesh_storage.changefeed.types import Change as Change
-    from mesh_storage.changefeed.types import Watchable as Watchable
     from mesh_storage.errors import AlreadyExistsError as AlreadyExistsError
     from mesh_storage.errors import ClosedError as ClosedError
     from mesh_storage.errors import Committed as Committed
@@ -30,46 +52,24 @@ if TYPE_CHECKING:
     from mesh_storage.errors import UnavailableError as UnavailableError
     from mesh_storage.health import Health as Health
     from mesh_storage.health import ReplicaHealth as ReplicaHealth
-    from mesh_storage.messaging.consumer_options import Stop as Stop
-    from mesh_storage.messaging.sql.outcomes import Result as Result
-    from mesh_storage.messaging.types import Backlog as Backlog
-    from mesh_storage.messaging.types import Claims as Claims
-    from mesh_storage.messaging.types import Delivery as Delivery
-    from mesh_storage.messaging.types import State as State
     from mesh_storage.models import JSON as JSON
-    from mesh_storage.nodes.filters import NodeFilters as NodeFilters
-    from mesh_storage.nodes.filters import NodeOrder as NodeOrder
-    from mesh_storage.nodes.route_directions import RouteDirection as RouteDirection
-    from mesh_storage.nodes.selectors import Selector as Selector
-    from mesh_storage.orm.criteria_cache import Criterion as Criterion
-    from mesh_storage.orm.keyset import OrderBy as OrderBy
-    from mesh_storage.orm.model_info import ForUpdate as ForUpdate
-    from mesh_storage.orm.session_class import SessionClass as SessionClass
-    from mesh_storage.postgres.transaction.options import Durability as Durability
-    from mesh_storage.postgres.transaction.options import Isolation as Isolation
-    from mesh_storage.raft.types import HardState as HardState
-    from mesh_storage.raft.types import Snapshot as Snapshot
-    from mesh_storage.retention_sql import Maintained as Maintained
     from mesh_storage.settings import Settings as Settings
     from mesh_storage.settings import SslMode as SslMode
-    from mesh_storage.sharding.partitions import partition as partition
-    from mesh_storage.sync.cache.repositories import Cached as Cached
-    from mesh_storage.sync.cache.repositories import CachedMeshes as CachedMeshes
-    from mesh_storage.sync.cache.repositories import CachedNodes as CachedNodes
-    from mesh_storage.sync.cache.repositories import CachedRepository as CachedRepository
-    from mesh_storage.sync.cache.repositories import CachedRoutes as CachedRoutes
-    from mesh_storage.sync.cache.repositories import CachedRoutingTable as CachedRoutingTable
-    from mesh_storage.sync.cache.repositories import CachedRuntimeConfig as CachedRuntimeConfig
-    from mesh_storage.sync.direct.view import StorageView as StorageView
+    from mesh_storage.sync._cache.repositories import Cached as Cached
+    from mesh_storage.sync._cache.repositories import CachedMeshes as CachedMeshes
+    from mesh_storage.sync._cache.repositories import CachedNodes as CachedNodes
+    from mesh_storage.sync._cache.repositories import CachedRepository as CachedRepository
+    from mesh_storage.sync._cache.repositories import CachedRoutes as CachedRoutes
+    from mesh_storage.sync._cache.repositories import CachedRoutingTable as CachedRoutingTable
+    from mesh_storage.sync._cache.repositories import CachedRuntimeConfig as CachedRuntimeConfig
     from mesh_storage.sync.lease import Lease as Lease
     from mesh_storage.sync.mirror import Mirror as Mirror
-    from mesh_storage.sync.repositories.delivery_queue import DeliveryIterator as DeliveryIterator
+    from mesh_storage.sync.repositories._runtime.delivery_queue import DeliveryIterator as DeliveryIterator
     from mesh_storage.sync.repositories.model import Load as Load
     from mesh_storage.sync.storage import MeshStorage as MeshStorage
+    from mesh_storage.sync.storage_view import StorageView as StorageView
     from mesh_storage.sync.unit_of_work import UnitOfWork as UnitOfWork
-    from mesh_storage.tables.pagination import Page as Page
     from mesh_storage.telemetry import Telemetry as Telemetry
-    from mesh_storage.util.durations import Duration as Duration
 
 # Generated by make generate. Do not edit.
 if TYPE_CHECKING:
@@ -95,50 +95,50 @@ if TYPE_CHECKING:
     from mesh_storage.sync.repositories import StateRepository as StateRepository
 
 _EXPORTS = {
+    "_citus.partitions": "partition",
+    "_features.changefeed.types": "Batch Change Watchable",
+    "_features.messaging.consumer_options": "Stop",
+    "_features.messaging.sql.outcomes": "Result",
+    "_features.messaging.types": "Backlog Claims Delivery State",
+    "_features.nodes.filters": "NodeFilters NodeOrder",
+    "_features.nodes.route_directions": "RouteDirection",
+    "_features.nodes.selectors": "Selector",
+    "_features.raft.types": "HardState Snapshot",
+    "_features.retention_sql": "Maintained",
+    "_mapping.criteria_cache": "Criterion",
+    "_mapping.keyset": "OrderBy",
+    "_mapping.model_info": "ForUpdate",
+    "_mapping.pagination": "Page",
+    "_mapping.session_path.session_class": "SessionClass",
+    "_postgres.transaction.options": "Durability Isolation",
+    "_util.durations": "Duration",
     "backup.arguments": "Progress Report",
     "backup.manifest": "Manifest",
-    "changefeed.types": "Batch Change Watchable",
     "errors": "AlreadyExistsError ClosedError Committed CompactedError ConfigurationError ConflictError "
     "InvalidInputError MeshStorageError MissingReferenceError NotFoundError SchemaMismatchError "
     "SerializationError StorageTimeoutError UnavailableError",
     "health": "Health ReplicaHealth",
-    "messaging.consumer_options": "Stop",
-    "messaging.sql.outcomes": "Result",
-    "messaging.types": "Backlog Claims Delivery State",
     "models": "ConfigEntry JSON LogEntry Mesh Message Node NodeState Route RoutingEntry StateEntry",
-    "nodes.filters": "NodeFilters NodeOrder",
-    "nodes.route_directions": "RouteDirection",
-    "nodes.selectors": "Selector",
-    "orm.criteria_cache": "Criterion",
-    "orm.keyset": "OrderBy",
-    "orm.model_info": "ForUpdate",
-    "orm.session_class": "SessionClass",
-    "postgres.transaction.options": "Durability Isolation",
-    "raft.types": "HardState Snapshot",
-    "retention_sql": "Maintained",
     "settings": "Settings SslMode",
-    "sharding.partitions": "partition",
-    "sync.cache.repositories": "Cached CachedMeshes CachedNodes CachedRepository CachedRoutes CachedRoutingTable "
+    "sync._cache.repositories": "Cached CachedMeshes CachedNodes CachedRepository CachedRoutes CachedRoutingTable "
     "CachedRuntimeConfig",
-    "sync.direct.view": "StorageView",
     "sync.lease": "Lease",
     "sync.mirror": "Mirror",
     "sync.repositories": "ChangeRepository ConsensusLogRepository MeshRepository MessageRepository ModelRepository "
     "NodeRepository NodeStateRepository RouteRepository RoutingTableRepository "
     "RuntimeConfigRepository StateRepository",
-    "sync.repositories.delivery_queue": "DeliveryIterator",
+    "sync.repositories._runtime.delivery_queue": "DeliveryIterator",
     "sync.repositories.model": "Load",
     "sync.storage": "MeshStorage",
+    "sync.storage_view": "StorageView",
     "sync.unit_of_work": "UnitOfWork",
-    "tables.pagination": "Page",
     "telemetry": "Telemetry",
-    "util.durations": "Duration",
 }
 # End of generated code.
 
 if not TYPE_CHECKING:  # A type checker that saw a module-level `__getattr__` would accept any attribute name.
     _MODULES = {name: module for module, names in _EXPORTS.items() for name in names.split()}
-    __all__ = [*_MODULES]
+    __all__ = list(_MODULES)
 
     def __getattr__(name: str) -> object:
         """Import a public name lazily on first access, so that `mesh-storage --help` starts quickly."""

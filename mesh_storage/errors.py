@@ -17,7 +17,7 @@ import psycopg
 import sqlalchemy.exc
 import sqlalchemy.orm.exc
 
-from mesh_storage.util.redaction import printable
+from mesh_storage._util.redaction import printable
 
 _ID = re.compile(r"[a-z]+_[0-9A-Z]{26}")
 QUOTED = re.compile(r'["«»„“].*["«»“”]', re.DOTALL)

@@ -6,10 +6,10 @@ from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 
 from mesh_storage import schema
+from mesh_storage._postgres.replication.wal import ServerState
+from mesh_storage._postgres.statement import Statement
 from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.models.table_names import TABLES
-from mesh_storage.postgres.replication.wal import ServerState
-from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema import indexes, table_lookup
 from mesh_storage.schema.migrations.compatibility import HAS_MOVED_RESULTS
 from mesh_storage.schema.privileges import api_roles

@@ -20,8 +20,8 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, UnitOfWork
-from mesh_storage.messaging import scan_hints
-from mesh_storage.postgres.connect import libpq_env
+from mesh_storage._features.messaging import scan_hints
+from mesh_storage._postgres.connect import libpq_env
 from mesh_storage.testing import Databases
 from tests.citus.cluster import HAS_CLUSTER, Cluster
 from tests.support import both_apis, roles, sync_api

@@ -25,7 +25,7 @@ from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState
 
 from mesh_storage import Node
-from mesh_storage.embedded.server import programs
+from mesh_storage._postgres.embedded.server import programs
 from tools import private_apis
 
 ROOT = Path(__file__).parent.parent

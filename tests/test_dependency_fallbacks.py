@@ -10,8 +10,8 @@ from alembic.runtime.migration import MigrationContext
 from opentelemetry.trace import ProxyTracer
 
 from mesh_storage import ConfigurationError, MeshStorage, Telemetry, schema
-from mesh_storage.adapters.alembic import get_command
-from mesh_storage.adapters.opentelemetry import Series
+from mesh_storage._adapters.alembic import get_command
+from mesh_storage._adapters.opentelemetry import Series
 from mesh_storage.schema import deploy
 from mesh_storage.settings import env_file
 from tests.schema.alembic_environment import Environment, engine_of

@@ -18,25 +18,30 @@ import mesh_storage
 PACKAGE = Path(mesh_storage.__file__).parent
 ROOT = "__init__"
 LAYERS = """
-    version pickle_compat util.redaction errors util adapters settings models
-    postgres.statement postgres.types postgres.transaction postgres.connect postgres.replication postgres embedded
-    adapters.psycopg adapters.sqlalchemy.execution adapters.sqlalchemy.pool_entry
-    tables orm kv nodes messaging raft changefeed retention_sql cache sharding batching
-    aio.concurrency aio.postgres sync.concurrency sync.postgres sync.bootstrap
+    version _util.pickle_compat _util.redaction errors _util _adapters settings models
+    _postgres.statement _postgres.types _postgres.error_translation _postgres.transaction _postgres.connect.libpq_env
+    _postgres.embedded _postgres.connect _postgres.replication _postgres
+    _adapters.psycopg _adapters.sqlalchemy.execution _adapters.sqlalchemy.pool_entry
+    _mapping _features.call_modes _features.kv _features.nodes _features.messaging _features.raft _features.changefeed
+    _features.retention_sql _features.cache _citus _features.batching _features
+    aio._concurrency.primitives aio._postgres sync._concurrency.primitives sync._postgres sync._lifecycle.bootstrap
     schema telemetry health backup sync aio __init__ asgi topology cli testing __main__
 """
 """A module may import only from its own layer and from earlier layers. The longest matching prefix names the layer."""
 ORDER = LAYERS.split()
+OF_CONNECTIONS = ("_citus.shards", "_citus.worker_monitor")
+"""The modules of each API that belong to the layer of its `_postgres` package."""
 
 _BOTH_APIS = {
-    ("postgres.transaction", "postgres.session"): "a transaction owns the ORM session that joins it",
+    ("_postgres.transaction", "_postgres.session"): "a transaction owns the ORM session that joins it",
 }
 EXCEPTIONS = {
     **{(f"{api}.{a}", f"{api}.{b}"): reason for api in ("aio", "sync") for (a, b), reason in _BOTH_APIS.items()},
-    ("aio.blocking_calls", "aio.storage"): "`AsyncMeshStorage.open` returns an awaitable that yields the storage",
-    ("models.inspection", "models.base"): "`Base` calls these functions, and they take its subclasses as arguments",
+    (
+        "aio._concurrency.blocking_calls",
+        "aio.storage",
+    ): "`AsyncMeshStorage.open` returns an awaitable that yields the storage",
     ("errors", "models.base"): "a translated database error names the mapped attribute, which is looked up on failure",
-    ("postgres.connect.target", "embedded.server"): "a connection target holds the bundled server that it started",
 }
 """The imports that close a cycle or go against the order, with the reason for each. None runs at import time."""
 
@@ -71,6 +76,8 @@ GRAPH = {name: {each for each in own_modules(tree) if (name, each) not in EXCEPT
 
 def layer(module: str) -> int:
     parts = module.split(".")
+    if module.endswith(OF_CONNECTIONS):
+        parts[1:] = ["_postgres"]
     return next(ORDER.index(name) for name in (module, ".".join(parts[:2]), parts[0]) if name in ORDER)
 
 
@@ -104,12 +111,12 @@ def test_allowed_layer_violations_are_still_needed_and_not_top_level() -> None:
 
 
 def test_pool_and_transactions_do_not_depend_on_the_queue_or_telemetry() -> None:
-    used = reachable(*(name for name in MODULES if name.startswith(("aio.postgres", "sync.postgres"))))
-    assert [name for name in used if name.startswith(("messaging", "telemetry"))] == []
+    used = reachable(*(name for name in MODULES if name.startswith(("aio._postgres", "sync._postgres"))))
+    assert [name for name in used if name.startswith(("_features.messaging", "telemetry"))] == []
 
 
 def test_models_do_not_depend_on_alembic() -> None:
-    modules = reachable("models") - {"adapters.alembic"}  # The adapter imports Alembic only during a migration.
+    modules = reachable("models") - {"_adapters.alembic"}  # The adapter imports Alembic only during a migration.
     imported = {name.partition(".")[0] for module in modules for name in imports_of(TREES[module])}
     assert "alembic" not in imported
     program = "import sys, mesh_storage.models; sys.exit('alembic' in sys.modules)"

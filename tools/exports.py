@@ -82,7 +82,7 @@ def build_blocks() -> dict[Path, str]:
     return {
         PACKAGE / "__init__.py": format_lazy_exports(public),
         PACKAGE / "aio/__init__.py": format_exports(dict.fromkeys(repositories, "mesh_storage.aio.repositories")),
-        PACKAGE / "aio/direct/view.py": view,
+        PACKAGE / "aio/storage_view.py": view,
         PACKAGE / "aio/repositories/__init__.py": format_exports(repositories),
         PACKAGE / "models/__init__.py": format_exports(models),
         PACKAGE / "sync/repositories/__init__.py": format_exports(sync),

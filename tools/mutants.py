@@ -41,22 +41,21 @@ ROOT = Path(__file__).parent.parent
 HOME = ROOT / "build" / "mutants"
 MEASURED = HOME / "coverage"
 CORE = (
-    "mesh_storage/adapters/psycopg",
-    "mesh_storage/adapters/sqlalchemy",
+    "mesh_storage/_adapters/psycopg",
+    "mesh_storage/_adapters/sqlalchemy",
     "mesh_storage/aio",
     "mesh_storage/backup/overwriting.py",
     "mesh_storage/errors.py",
-    "mesh_storage/postgres",
+    "mesh_storage/_postgres",
     "mesh_storage/schema/table_lookup.py",
-    "mesh_storage/tables",
-    "mesh_storage/orm",
-    "mesh_storage/kv",
-    "mesh_storage/nodes",
-    "mesh_storage/messaging",
-    "mesh_storage/raft",
-    "mesh_storage/changefeed",
-    "mesh_storage/retention_sql.py",
-    "mesh_storage/util",
+    "mesh_storage/_mapping",
+    "mesh_storage/_features/kv",
+    "mesh_storage/_features/nodes",
+    "mesh_storage/_features/messaging",
+    "mesh_storage/_features/raft",
+    "mesh_storage/_features/changefeed",
+    "mesh_storage/_features/retention_sql.py",
+    "mesh_storage/_util",
 )
 COPIED = ("mesh_storage", "alembic", "alembic.ini", "benchmarks", "docs", "examples", "tests", "tools", "typings")
 COPIED_TOO = ("pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE", "Makefile", "properdocs.yml")
@@ -65,15 +64,10 @@ NOT_RUN = ("tests/benchmarks", "tests/docs", "tests/packaging", "tests/tools", "
 # The directories that test the public API of the repositories and of units of work.
 FEATURES = (
     "repositories",
-    "transactions",
+    "unit_of_work",
     "errors",
-    "nodes",
-    "kv",
-    "messaging",
     "direct",
-    "changefeed",
-    "leases",
-    "raft",
+    *(f"features/{name}" for name in ("nodes", "kv", "messaging", "changefeed", "leases", "raft")),
 )
 PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
 
@@ -255,7 +249,8 @@ def nearest_tests(path: str) -> list[str]:
     `FEATURES`.
     """
     own = Path(path).relative_to("mesh_storage")
-    folders = [ROOT / "tests" / name for name in dict.fromkeys((*reversed(own.parts[:-1]), *FEATURES))]
+    parts = [part.lstrip("_") for part in own.parts[:-1]]
+    folders = [ROOT / "tests" / name for name in dict.fromkeys(("/".join(parts[:2]), *reversed(parts), *FEATURES))]
     nearest = [*sorted((ROOT / "tests").rglob(f"test_{own.stem}.py")), *filter(Path.exists, folders)]
     return [str(place.relative_to(ROOT)) for place in nearest]
 

@@ -1,4 +1,4 @@
-"""Check that only mesh_storage/adapters uses the private APIs of dependencies.
+"""Check that only mesh_storage/_adapters uses the private APIs of dependencies.
 
 Usage, from the repository root:
 
@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterator
 from importlib import import_module
 from pathlib import Path
 
-ADAPTERS = Path("mesh_storage/adapters")
+ADAPTERS = Path("mesh_storage/_adapters")
 UNDOCUMENTED = {
     "alembic.py": {"as_sql", "context_opts", "environment_context", "opts"},
     "psycopg/": {"dump_sequence", "load_rows", "set_pgresult", "sub_dumper"},

@@ -25,12 +25,12 @@ from sqlalchemy import CheckConstraint, Column, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarElementColumnDefault
 
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.types.value_size import MAX_DEPTH
 from mesh_storage.models import Base, column_types, infrastructure, runtime
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.inspection import attribute_names, is_labels, public_name, table_of
-from mesh_storage.postgres.types.value_size import MAX_DEPTH
 from mesh_storage.schema.privileges import required
-from mesh_storage.tables import validation
 
 ROOT = Path(__file__).parent.parent
 GENERATED = re.compile(r"(<!-- generated from the code by make generate -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 import mesh_storage
 from mesh_storage import asgi, backup, schema, testing, topology
+from mesh_storage._features.retention_sql import Maintained
+from mesh_storage._util.pickle_compat import SOURCE_MODULES
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.models.aggregates import AGGREGATES
-from mesh_storage.pickle_compat import SOURCE_MODULES
-from mesh_storage.retention_sql import Maintained
 from mesh_storage.sync import repositories
-from mesh_storage.sync.cache import repositories as cached
+from mesh_storage.sync._cache import repositories as cached
 
 ROOT = Path(__file__).parent.parent
 WIDTH = 110

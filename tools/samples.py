@@ -21,7 +21,7 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-from mesh_storage.embedded.server import EmbeddedServer, programs
+from mesh_storage._postgres.embedded.server import EmbeddedServer, programs
 from tools.archives import ROOT, extract_commit
 
 STORED = ROOT / "tests" / "stored"

@@ -17,12 +17,18 @@ from tools.citus_cluster import ClusterError, find_citus, list_servers
 from tools.test_matrix import ROOT
 
 TESTS = {
-    "coordinator": ("tests/citus", "tests/repositories", "tests/messaging", "tests/nodes", "tests/kv"),
+    "coordinator": (
+        "tests/citus",
+        "tests/repositories",
+        "tests/features/messaging",
+        "tests/features/nodes",
+        "tests/features/kv",
+    ),
     # `citus_direct` does not affect units of work, consumers or the coordinator's tables.
     "direct": (
         "tests/citus",
-        "tests/messaging/test_rollouts.py",
-        "tests/nodes/test_shared_names.py",
+        "tests/features/messaging/test_rollouts.py",
+        "tests/features/nodes/test_shared_names.py",
     ),
 }
 # The asyncio variants of the repository tests send the same SQL as the sync variants.

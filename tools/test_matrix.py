@@ -16,7 +16,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from mesh_storage.embedded.server import programs
+from mesh_storage._postgres.embedded.server import programs
 from mesh_storage.errors import ConfigurationError
 
 VERSIONS = ("15", "16", "17", "18", "19")

@@ -107,7 +107,7 @@ def install_packages(lock: str) -> None:
 @contextmanager
 def tcp_server() -> Generator[str]:
     """Run a temporary PostgreSQL on 127.0.0.1, because Wine cannot use Unix-domain sockets, and yield its URL."""
-    from mesh_storage.embedded.server import programs
+    from mesh_storage._postgres.embedded.server import programs
     from tools.test_matrix import server
 
     with socket.create_server(("127.0.0.1", 0)) as probe:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mesh_storage.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
+from mesh_storage._features.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
 from mesh_storage.models.table_names import EPOCH, LOG
 from mesh_storage.schema.triggers.library_tables import (
     BEGUN,

@@ -89,7 +89,7 @@ jobs:
       - run: make demo
       - run: make test
       - name: Run the slow tests of the bundled server
-        run: make test T=tests/embedded
+        run: make test T=tests/postgres/embedded
 
   windows:
     runs-on: windows-2025

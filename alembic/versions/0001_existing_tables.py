@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 from alembic import op
 
-from mesh_storage.adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline
 from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0001"

@@ -2,7 +2,7 @@
 
 from alembic import op
 
-from mesh_storage.adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.table_lookup import AS_IT_IS

@@ -7,7 +7,7 @@ a distributed database the columns are not changed, because Citus cannot change 
 
 from alembic import context, op
 
-from mesh_storage.adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline
 from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0023"

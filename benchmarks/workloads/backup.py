@@ -20,10 +20,10 @@ from typing import Any
 from psycopg import sql
 
 from mesh_storage import backup, schema
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.embedded.server import EmbeddedServer
 from mesh_storage.backup import client_tools
-from mesh_storage.embedded.server import EmbeddedServer
-from mesh_storage.postgres.connect.target import Server
-from mesh_storage.sync.postgres import engine
+from mesh_storage.sync._postgres import engine
 
 FILL = """
     INSERT INTO mesh_messages (id, from_node, to_node, content, timestamp)

@@ -7,21 +7,21 @@ import logging
 from typing import Self
 from weakref import WeakMethod
 
-from mesh_storage.aio.concurrency import AsyncPeriodicTask, uninterrupted
-from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.aio.waiter import AsyncWaiter
+from mesh_storage._features.kv.lease_timer import LeaseTerm
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
+from mesh_storage._postgres.transaction.fence import Fence
+from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage._postgres.types.timestamps import MAX_TIME
+from mesh_storage._util.clock import now
+from mesh_storage._util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
+from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, uninterrupted
+from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio._loops.waiter import AsyncWaiter
+from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
-from mesh_storage.kv.lease_timer import LeaseTerm
 from mesh_storage.models import StateEntry
-from mesh_storage.postgres.transaction.error_mapping import has_met_hidden_row
-from mesh_storage.postgres.transaction.fence import Fence
-from mesh_storage.postgres.transaction.options import TransactionOptions
-from mesh_storage.postgres.transaction.outage import is_unavailable_or_timed_out
-from mesh_storage.postgres.types.timestamps import MAX_TIME
-from mesh_storage.tables import validation
-from mesh_storage.util.clock import now
-from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 
 logger = logging.getLogger("mesh_storage")
 

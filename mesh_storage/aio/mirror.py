@@ -7,16 +7,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Self
 from weakref import WeakKeyDictionary, WeakMethod
 
-from mesh_storage.aio.concurrency import AsyncPeriodicTask, wait_for_event
-from mesh_storage.aio.watch import AsyncWatch
-from mesh_storage.changefeed.mirror_view import Mirrored, MirroredAggregate, Snapshot
-from mesh_storage.changefeed.types import Watchable, name_of
+from mesh_storage._features.changefeed.mirror_view import Mirrored, MirroredAggregate, Snapshot
+from mesh_storage._features.changefeed.types import Watchable, name_of
+from mesh_storage._postgres.spool import Spool
+from mesh_storage._postgres.transaction.outage import track_watch
+from mesh_storage._util import clock
+from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
+from mesh_storage._util.fork_safety import Process
+from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for_event
+from mesh_storage.aio._loops.watch import AsyncWatch
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
-from mesh_storage.postgres.spool import Spool
-from mesh_storage.postgres.transaction.outage import track_watch
-from mesh_storage.util import clock
-from mesh_storage.util.durations import YEAR_S, Duration, check_seconds
-from mesh_storage.util.fork_safety import Process
 
 
 class AsyncMirror(Mirrored):

@@ -11,49 +11,49 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
-from mesh_storage.aio.blocking_calls import AsyncOpening, lazy_class, open_storage, run_with_progress
-from mesh_storage.aio.callbacks import call_work, check_handler, check_work
-from mesh_storage.aio.concurrency import call_blocking, run_to_end
-from mesh_storage.aio.concurrent_consumer import AsyncConcurrentConsumer
-from mesh_storage.aio.consumer import AsyncConsumer
-from mesh_storage.aio.direct.executor import AsyncCallExecutor, CallOptions
-from mesh_storage.aio.direct.shared import AsyncSharedState
-from mesh_storage.aio.direct.view import AsyncStorageView
-from mesh_storage.aio.health import check_health
+from mesh_storage._features.changefeed.types import Batch, Watchable
+from mesh_storage._features.messaging.consumer_options import ConsumeOptions, Stop
+from mesh_storage._features.messaging.types import LEASE, Delivery
+from mesh_storage._features.retention_sql import CHANGES_KEPT, Maintained
+from mesh_storage._mapping.session_path.session_class import SessionClass, SessionFactory
+from mesh_storage._postgres.connect.client_timeouts import check_open
+from mesh_storage._postgres.connect.conninfo import login
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.connect.url import as_url
+from mesh_storage._postgres.replication.routing import ReplicaRequirements
+from mesh_storage._postgres.transaction.options import READ_ONLY, READ_WRITE, Durability, Isolation, TransactionOptions
+from mesh_storage._postgres.transaction.retry import Retry
+from mesh_storage._util import gc_pacing
+from mesh_storage._util.callbacks import check_done
+from mesh_storage._util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
+from mesh_storage._util.flags import flag_error
+from mesh_storage._util.redaction import as_secret
+from mesh_storage.aio._concurrency.blocking_calls import AsyncOpening, lazy_class, open_storage, run_with_progress
+from mesh_storage.aio._concurrency.callbacks import call_work, check_handler, check_work
+from mesh_storage.aio._concurrency.primitives import call_blocking, run_to_end
+from mesh_storage.aio._direct.executor import AsyncCallExecutor, CallOptions
+from mesh_storage.aio._direct.shared import AsyncSharedState
+from mesh_storage.aio._lifecycle.health import check_health
+from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio._loops.concurrent_consumer import AsyncConcurrentConsumer
+from mesh_storage.aio._loops.consumer import AsyncConsumer
+from mesh_storage.aio._loops.maintenance_run import run_maintenance
+from mesh_storage.aio._loops.task_loop import AsyncTaskLoop
+from mesh_storage.aio._loops.watch import AsyncWatch
+from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.replicas import AsyncReplicaReader, AsyncReplicas
 from mesh_storage.aio.lease import AsyncLease
-from mesh_storage.aio.maintenance_run import run_maintenance
 from mesh_storage.aio.mirror import AsyncMirror
-from mesh_storage.aio.postgres.pool import AsyncPool
-from mesh_storage.aio.postgres.replicas import AsyncReplicaReader, AsyncReplicas
-from mesh_storage.aio.task_loop import AsyncTaskLoop
+from mesh_storage.aio.storage_view import AsyncStorageView
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
-from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.aio.watch import AsyncWatch
-from mesh_storage.changefeed.types import Batch, Watchable
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.health import Health
-from mesh_storage.messaging.consumer_options import ConsumeOptions, Stop
-from mesh_storage.messaging.types import LEASE, Delivery
-from mesh_storage.orm.session_class import SessionClass, SessionFactory
-from mesh_storage.postgres.connect.client_timeouts import check_open
-from mesh_storage.postgres.connect.conninfo import login
-from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.url import as_url
-from mesh_storage.postgres.replication.routing import ReplicaRequirements
-from mesh_storage.postgres.transaction.options import READ_ONLY, READ_WRITE, Durability, Isolation, TransactionOptions
-from mesh_storage.postgres.transaction.retry import Retry
-from mesh_storage.retention_sql import CHANGES_KEPT, Maintained
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.sync.lazy_server import LazyServer
+from mesh_storage.sync._lifecycle.lazy_server import LazyServer
 from mesh_storage.telemetry import Telemetry
-from mesh_storage.util import gc_pacing
-from mesh_storage.util.callbacks import check_done
-from mesh_storage.util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
-from mesh_storage.util.flags import flag_error
-from mesh_storage.util.redaction import as_secret
 
 if TYPE_CHECKING:  # These are not imported at run time, so that the cache and backup modules are loaded only when used.
-    from mesh_storage.aio.cache.repositories import AsyncCached
+    from mesh_storage.aio._cache.repositories import AsyncCached
     from mesh_storage.backup import Report
     from mesh_storage.backup.manifest import Manifest
 
@@ -489,8 +489,8 @@ class AsyncMeshStorage(AsyncStorageView):
             ClosedError: The storage was closed.
         """
         check_open(closed=self._pool.closed)
-        from mesh_storage.aio.cache.reader import AsyncReader
-        from mesh_storage.aio.cache.repositories import AsyncCached
+        from mesh_storage.aio._cache.reader import AsyncReader
+        from mesh_storage.aio._cache.repositories import AsyncCached
 
         cache = AsyncCached(AsyncReader(self, self._pool, redis_url, max_age=max_age, poll=poll))
         self._caches = [*(cache for cache in self._caches if not cache.closed), cache]

@@ -8,26 +8,26 @@ from typing import Any, Generic, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from mesh_storage._mapping.model_info import M, ModelInfo, model_of
+from mesh_storage._postgres.observer_protocols import UnitOfWorkObserver
 from mesh_storage.aio import repositories
-from mesh_storage.aio.concurrency import for_caller, uninterrupted
-from mesh_storage.aio.instrumented_repository import AsyncInstrumentedRepository
-from mesh_storage.aio.postgres.savepoint import savepoint
-from mesh_storage.aio.postgres.session import session_of
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
+from mesh_storage.aio._concurrency.primitives import for_caller, uninterrupted
+from mesh_storage.aio._lifecycle.unsaved_changes import report_unsaved_changes
+from mesh_storage.aio._postgres.savepoint import savepoint
+from mesh_storage.aio._postgres.session import session_of
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (
     AsyncMeshRepository,
     AsyncModelRepository,
     AsyncNodeRepository,
     AsyncRouteRepository,
 )
-from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
+from mesh_storage.aio.repositories._instrumented import AsyncInstrumentedRepository
+from mesh_storage.aio.repositories._runtime.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.nodes import AsyncNodeModelRepository
-from mesh_storage.aio.unsaved_changes import report_unsaved_changes
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
-from mesh_storage.orm.model_info import M, ModelInfo, model_of
-from mesh_storage.postgres.observer_protocols import UnitOfWorkObserver
 
 T = TypeVar("T")
 

@@ -10,7 +10,9 @@ import psycopg
 import sqlalchemy
 import sqlalchemy.exc
 
-from mesh_storage.adapters.sqlalchemy.listeners import SilentConnection
+from mesh_storage._adapters.sqlalchemy.listeners import SilentConnection
+from mesh_storage._postgres.connect import session_settings
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import (
@@ -20,12 +22,10 @@ from mesh_storage.errors import (
     SchemaMismatchError,
     connection_refused,
 )
-from mesh_storage.postgres.connect import session_settings
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, translated, value
 from mesh_storage.schema.table_lookup import Location
-from mesh_storage.sync.postgres import engine
+from mesh_storage.sync._postgres import engine
 
 Name: TypeAlias = tuple[str, str]
 """A `(schema name, table name)` pair."""

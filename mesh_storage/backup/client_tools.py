@@ -17,15 +17,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+from mesh_storage._postgres.connect.libpq_env import for_programs
+from mesh_storage._postgres.connect.passwords import PasswordSource
+from mesh_storage._postgres.embedded.server import programs
+from mesh_storage._util import platforms
+from mesh_storage._util.extras import describe_extra
+from mesh_storage._util.redaction import Secret
 from mesh_storage.backup.arguments import DISK_FULL, disk_full
-from mesh_storage.embedded.server import programs
 from mesh_storage.errors import ConfigurationError, MeshStorageError, UnavailableError, is_connection_limit
-from mesh_storage.postgres.connect.libpq_env import for_programs
-from mesh_storage.postgres.connect.passwords import PasswordSource
 from mesh_storage.schema.sql_helpers import Driver
-from mesh_storage.util import platforms
-from mesh_storage.util.extras import describe_extra
-from mesh_storage.util.redaction import Secret
 
 _SEARCH_PATTERNS = (
     "usr/lib/postgresql/*/bin",

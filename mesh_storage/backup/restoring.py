@@ -10,6 +10,9 @@ from pathlib import Path
 import sqlalchemy
 
 from mesh_storage import schema
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.backup import (
     app_tables,
     archive,
@@ -25,16 +28,13 @@ from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.models import table_names
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, distribution, table_lookup
 from mesh_storage.schema.migrations import compatibility, frozen_sql, runner
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, oid_of, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import require_session
-from mesh_storage.tables import validation
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import require_session
 
 logger = logging.getLogger("mesh_storage")
 

@@ -10,6 +10,11 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from mesh_storage import schema
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.connect import passwords
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util import platforms
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.backup import app_tables, catalog, client_tools, newer_tables, table_prerequisites, verifying
 from mesh_storage.backup.app_tables import AppTables
 from mesh_storage.backup.arguments import (
@@ -28,16 +33,11 @@ from mesh_storage.backup.dump_script import find_column_options
 from mesh_storage.backup.manifest import FORMAT_WITH_OWN, Manifest
 from mesh_storage.backup.restoring import DUMP
 from mesh_storage.errors import AlreadyExistsError, ConfigurationError, MeshStorageError
-from mesh_storage.postgres.connect import passwords
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution
 from mesh_storage.schema.sql_helpers import Driver, execute, quoted, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import require_session
-from mesh_storage.tables import validation
-from mesh_storage.util import platforms
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import require_session
 
 logger = logging.getLogger("mesh_storage")
 

@@ -15,6 +15,9 @@ from dataclasses import asdict, replace
 from typing import NoReturn
 
 from mesh_storage import backup, schema
+from mesh_storage._postgres.connect.client_timeouts import response_timeout
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util.extras import describe_extra
 from mesh_storage.backup import Progress, client_tools
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli.arguments import parser as command_line
@@ -29,15 +32,12 @@ from mesh_storage.errors import (
     UnavailableError,
 )
 from mesh_storage.health import ReplicaHealth
-from mesh_storage.postgres.connect.client_timeouts import response_timeout
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import distribution, downgrading, repairing, roles, table_lookup
 from mesh_storage.schema.sql_helpers import translated
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.sync.bootstrap import opened
-from mesh_storage.sync.postgres import engine
+from mesh_storage.sync._lifecycle.bootstrap import opened
+from mesh_storage.sync._postgres import engine
 from mesh_storage.sync.storage import MeshStorage
-from mesh_storage.util.extras import describe_extra
 
 
 def run(options: argparse.Namespace) -> Answer:

@@ -13,7 +13,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from mesh_storage.adapters import alembic
+from mesh_storage._adapters import alembic
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.models.table_names import GO_TABLES, TABLES

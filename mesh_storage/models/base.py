@@ -11,7 +11,7 @@ from weakref import ref
 from sqlalchemy import DateTime, MetaData
 from sqlalchemy.orm import DeclarativeBase, InstanceState, declared_attr, mapped_column
 
-from mesh_storage.adapters.sqlalchemy import STATE, originals_of
+from mesh_storage._adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.change_watcher import WATCHER, watch_new_state
 from mesh_storage.models.inspection import (
     LIBRARY_OBJECTS,
@@ -86,8 +86,8 @@ class _LazyInstanceState:
     """Descriptor that creates SQLAlchemy's instance state when a session or an attribute change first needs it.
 
     An instance state costs several times as much as the object itself and adds garbage collection work. Most objects
-    are only read or stored by a repository and never need an instance state. See tables/row_loader.py for measurements.
-    The constructors of application models create the instance state eagerly, as usual.
+    are only read or stored by a repository and never need an instance state. See _mapping/row_loader.py for
+    measurements. The constructors of application models create the instance state eagerly, as usual.
     """
 
     def __get__(self, entity: Base | None, owner: type[Base]) -> InstanceState[Any]:

@@ -15,8 +15,8 @@ from weakref import getweakrefs, ref
 
 from sqlalchemy.orm import InstanceState
 
-from mesh_storage.adapters.sqlalchemy import STATE, originals_of
-from mesh_storage.adapters.sqlalchemy.change_hook import ChangeHook
+from mesh_storage._adapters.sqlalchemy import STATE, originals_of
+from mesh_storage._adapters.sqlalchemy.change_hook import ChangeHook
 
 WATCHER = "_watcher"
 """The name of the slot in which a library object without an instance state refers to its watcher."""

@@ -9,7 +9,7 @@ from sqlalchemy import BigInteger, CheckConstraint, DateTime, FetchedValue, Larg
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import Mapped, mapped_column
 
-from mesh_storage.adapters.sqlalchemy import SQLCoreOperations
+from mesh_storage._adapters.sqlalchemy import SQLCoreOperations
 from mesh_storage.models.base import JSON
 
 _NOW = text("CURRENT_TIMESTAMP")

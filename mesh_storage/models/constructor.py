@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from sqlalchemy import inspect
 
-from mesh_storage.adapters.sqlalchemy import get_listeners
+from mesh_storage._adapters.sqlalchemy import get_listeners
 from mesh_storage.models.base import UNWRITTEN, Entity
 from mesh_storage.models.inspection import LABELS, attribute_names, deferred_names, public_name
 from mesh_storage.models.labels import LabelsAttribute

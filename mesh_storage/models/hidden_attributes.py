@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import event, inspect
 from sqlalchemy.orm import InstrumentedAttribute
 
-from mesh_storage.adapters.sqlalchemy import STATE, originals_of
+from mesh_storage._adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.base import Base, Entity
 from mesh_storage.models.inspection import deferred_names, public_name, renewed_names, unlisted
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from weakref import WeakSet
 
 from sqlalchemy import Column, Table
-from sqlalchemy.orm import registry
-
-if TYPE_CHECKING:
-    from mesh_storage.models.base import Base, Versioned
+from sqlalchemy.orm import DeclarativeBase, registry
 
 LABELS = "mesh_labels"
 """The name of the column and of the mapped attribute behind `Node.labels`."""
@@ -23,39 +20,39 @@ The registries are searched for attribute names when an error message is built.
 """
 
 
-def table_of(model: type[Base]) -> Table[Any]:
+def table_of(model: type[DeclarativeBase]) -> Table[Any]:
     """Return the table of a model."""
     return cast("Table[Any]", model.__table__ if hasattr(model, "__table__") else model.__mapper__.local_table)
 
 
 @cache
-def columns_of(model: type[Base]) -> tuple[Column[Any], ...]:
+def columns_of(model: type[DeclarativeBase]) -> tuple[Column[Any], ...]:
     """Return the columns that a model maps, in order, excluding columns that its subclasses added to the table."""
     mapped = {column for attribute in model.__mapper__.column_attrs for column in attribute.columns}
     return tuple(column for column in table_of(model).columns if column in mapped)
 
 
 @cache
-def attribute_names(model: type[Base]) -> tuple[str, ...]:
+def attribute_names(model: type[DeclarativeBase]) -> tuple[str, ...]:
     """Return the names of the mapped attributes in column order."""
     mapper = model.__mapper__
     return tuple(mapper.get_property_by_column(column).key for column in columns_of(model))
 
 
 @cache
-def key_names(model: type[Base]) -> tuple[str, ...]:
+def key_names(model: type[DeclarativeBase]) -> tuple[str, ...]:
     """Return the names of the primary key attributes, in order."""
     return tuple(model.__mapper__.get_property_by_column(column).key for column in model.__mapper__.primary_key)
 
 
 @cache
-def version_name(model: type[Versioned]) -> str:
+def version_name(model: type[DeclarativeBase]) -> str:
     """Return the name of the attribute that holds the row version."""
     return str(model.__mapper__.get_property_by_column(table_of(model).c.version).key)
 
 
 @cache
-def renewed_names(model: type[Base]) -> tuple[str, ...]:
+def renewed_names(model: type[DeclarativeBase]) -> tuple[str, ...]:
     """Return the names of the attributes that are regenerated on every update."""
     return tuple(
         attribute.key
@@ -68,7 +65,7 @@ def renewed_names(model: type[Base]) -> tuple[str, ...]:
 
 
 @cache
-def deferred_names(model: type[Base]) -> frozenset[str]:
+def deferred_names(model: type[DeclarativeBase]) -> frozenset[str]:
     """Return the names of the library's deferred attributes, which a session loads only on request."""
     attributes = model.__mapper__.column_attrs
     return frozenset(

@@ -12,7 +12,7 @@ from sqlalchemy import inspect
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, make_transient, make_transient_to_detached
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
-from mesh_storage.adapters.sqlalchemy import STATE, originals_of
+from mesh_storage._adapters.sqlalchemy import STATE, originals_of
 from mesh_storage.models.base import UNDONE, WRITTEN, Base, Versioned, is_new
 from mesh_storage.models.inspection import LABELS, renewed_names, version_name
 from mesh_storage.models.labels import TrackedLabels

@@ -11,22 +11,22 @@ import psycopg
 import sqlalchemy
 import sqlalchemy.exc
 
-from mesh_storage.adapters.alembic_lock import lock_environments
+from mesh_storage._adapters.alembic_lock import lock_environments
+from mesh_storage._citus.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.connect import session_settings
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.transaction.options import BEGIN_READ_ONLY
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError, translate
 from mesh_storage.models import alembic_hooks
-from mesh_storage.postgres.connect import session_settings
-from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.transaction.options import BEGIN_READ_ONLY
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import template_guard
 from mesh_storage.schema.privileges import required as required_privileges
 from mesh_storage.schema.sql_helpers import Connection, is_permission_denied
 from mesh_storage.settings import Settings
-from mesh_storage.sharding.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
-from mesh_storage.sync.bootstrap import check_session, opened, require_session
-from mesh_storage.sync.postgres import engine
-from mesh_storage.tables import validation
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import check_session, opened, require_session
+from mesh_storage.sync._postgres import engine
 
 if TYPE_CHECKING:
     from alembic.config import Config

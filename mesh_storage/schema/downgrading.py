@@ -7,15 +7,15 @@ from contextlib import suppress
 
 import psycopg
 
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import ConflictError, InvalidInputError
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import compatibility
 from mesh_storage.schema.sql_helpers import Driver, translated, value
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.sync.postgres import engine
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import opened, require_session
+from mesh_storage.sync._postgres import engine
 
 BASE = "base"
 """Alembic's name for the state before the first revision."""

@@ -7,9 +7,10 @@ import logging
 
 import psycopg
 
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models import table_names
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy, indexes, table_lookup
 from mesh_storage.schema.distribution import stuck_keys
 from mesh_storage.schema.migrations import frozen_sql, runner
@@ -18,8 +19,7 @@ from mesh_storage.schema.sql_helpers import execute, literals, quoted, rows, tra
 from mesh_storage.schema.triggers import app_tables as app_triggers
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import opened, require_session
 
 logger = logging.getLogger("mesh_storage")
 

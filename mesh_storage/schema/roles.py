@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Base
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
 from mesh_storage.schema.privileges import app_tables
 from mesh_storage.schema.privileges import required as required_privileges
@@ -16,9 +17,8 @@ from mesh_storage.schema.privileges.diff import Relations, Role
 from mesh_storage.schema.sql_helpers import Driver, execute, translated
 from mesh_storage.schema.table_lookup import locate
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.sync.postgres import engine
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import opened, require_session
+from mesh_storage.sync._postgres import engine
 
 logger = logging.getLogger("mesh_storage")
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
-from mesh_storage.adapters.dotenv import parse_line
+from mesh_storage._adapters.dotenv import parse_line
 from mesh_storage.errors import ConfigurationError
 
 _ENCODINGS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}

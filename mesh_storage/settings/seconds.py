@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import BeforeValidator, Field
 
-from mesh_storage.util.durations import DAY_S, Duration
+from mesh_storage._util.durations import DAY_S, Duration
 
 if TYPE_CHECKING:
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
-from mesh_storage.util.extras import describe_extra
 
 if TYPE_CHECKING:  # OpenTelemetry is an optional dependency.
     from opentelemetry.metrics import MeterProvider

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from opentelemetry.util.types import AttributeValue
 
-from mesh_storage.postgres.connect import session_settings
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect import session_settings
+from mesh_storage._postgres.connect.target import Server
 
 _DEFAULT_PORT = "5432"
 

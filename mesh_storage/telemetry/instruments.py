@@ -22,8 +22,8 @@ from opentelemetry.metrics import (
 )
 from opentelemetry.util.types import AttributeValue
 
-from mesh_storage.adapters.opentelemetry import Series
-from mesh_storage.postgres.observer_protocols import PoolStatus
+from mesh_storage._adapters.opentelemetry import Series
+from mesh_storage._postgres.observer_protocols import PoolStatus
 from mesh_storage.telemetry.attributes import Attributes
 from mesh_storage.telemetry.server_gauges import GAUGES, Gauge
 from mesh_storage.version import __version__

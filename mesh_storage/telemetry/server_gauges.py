@@ -10,16 +10,16 @@ from typing import Any, NamedTuple
 
 import psycopg
 
+from mesh_storage._features.kv.task_schedule import SCHEDULE_PREFIX
+from mesh_storage._postgres import index_plans
+from mesh_storage._postgres.connect import session_settings
+from mesh_storage._postgres.connect.engine_options import connect_before
+from mesh_storage._util import clock
+from mesh_storage._util.fork_safety import keep_for_parent
 from mesh_storage.errors import MeshStorageError
-from mesh_storage.kv.task_schedule import SCHEDULE_PREFIX
 from mesh_storage.models.aggregates import AGGREGATES
-from mesh_storage.postgres import index_plans
-from mesh_storage.postgres.connect import session_settings
-from mesh_storage.postgres.connect.engine_options import connect_before
-from mesh_storage.sync.postgres import engine
-from mesh_storage.sync.postgres.deadline_connection import DeadlineConnection
-from mesh_storage.util import clock
-from mesh_storage.util.fork_safety import keep_for_parent
+from mesh_storage.sync._postgres import engine
+from mesh_storage.sync._postgres.deadline_connection import DeadlineConnection
 
 logger = logging.getLogger("mesh_storage")
 

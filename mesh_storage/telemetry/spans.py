@@ -9,10 +9,10 @@ from typing import Any, Protocol
 from opentelemetry import context, trace
 from opentelemetry.trace import SpanKind, StatusCode
 
-from mesh_storage.adapters.opentelemetry import Series
+from mesh_storage._adapters.opentelemetry import Series
+from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.aggregates import AGGREGATES
-from mesh_storage.postgres.transaction.retry import Retry
 from mesh_storage.telemetry.attributes import Attributes, of_failure
 from mesh_storage.telemetry.instruments import Instruments
 

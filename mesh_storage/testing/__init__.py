@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator
 from importlib.util import find_spec
 from typing import Any
 
-from mesh_storage.util.extras import describe_extra
+from mesh_storage._util.extras import describe_extra
 
 if find_spec("pytest") is None or find_spec("factory") is None:
     raise ModuleNotFoundError(f"mesh_storage.testing needs {describe_extra('testing')}")

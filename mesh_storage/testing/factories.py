@@ -14,7 +14,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE
 from sqlalchemy.orm.attributes import set_committed_value
 
-from mesh_storage.adapters.sqlalchemy import await_only, greenlet_spawn, originals_of
+from mesh_storage._adapters.sqlalchemy import await_only, greenlet_spawn, originals_of
+from mesh_storage._mapping.stale_relationships import find_links
 from mesh_storage.models import (
     ConfigEntry,
     LogEntry,
@@ -27,7 +28,6 @@ from mesh_storage.models import (
     StateEntry,
 )
 from mesh_storage.models.base import new_id
-from mesh_storage.orm.stale_relationships import find_links
 from mesh_storage.sync.unit_of_work import UnitOfWork
 
 if TYPE_CHECKING:  # `mesh_storage.aio` requires the optional `async` extra.

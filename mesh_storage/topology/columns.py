@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.labels import check_labels
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.column_types import as_status
 from mesh_storage.models.inspection import LABELS, LIBRARY_OBJECTS
-from mesh_storage.tables import validation
-from mesh_storage.tables.labels import check_labels
 from mesh_storage.topology.records import Kind
 
 SINGULAR = {"meshes": "mesh", "nodes": "node", "routes": "route"}

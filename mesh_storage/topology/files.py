@@ -10,9 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal, TypeAlias
 
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.labels import check_keys
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.tables import validation
-from mesh_storage.tables.labels import check_keys
 from mesh_storage.topology import csv_format, graphml_reader, json_format, xlsx_format
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.limits import SizeBudget

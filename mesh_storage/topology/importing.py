@@ -10,11 +10,11 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from mesh_storage._mapping import validation
 from mesh_storage.errors import AlreadyExistsError, MissingReferenceError
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.sync.storage import MeshStorage
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.tables import validation
 from mesh_storage.topology.columns import ATTRIBUTES
 from mesh_storage.topology.files import InputFormat, Paths, collect
 from mesh_storage.topology.import_plan import Changes, ImportPlan, Update, chunks, merge_labels, read_values

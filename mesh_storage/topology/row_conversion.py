@@ -7,8 +7,8 @@ from collections import defaultdict
 from decimal import ROUND_HALF_UP
 from typing import Any, cast
 
+from mesh_storage._mapping.labels import check_value
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.tables.labels import check_value
 from mesh_storage.topology.addresses import choose_address, has_addresses, is_host, parse_address
 from mesh_storage.topology.column_mapping import ColumnMapping
 from mesh_storage.topology.columns import COLUMNS, DIRECTIONS, Column, column_of, normalized, quoted

@@ -10,13 +10,13 @@ from importlib import import_module
 from typing import Any
 from zipfile import ZipFile
 
+from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.topology import csv_format, grids
 from mesh_storage.topology.columns import list_examples, quoted
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import Topology, unreadable
 from mesh_storage.topology.tables import EMPTY, Options, Table, is_blank
-from mesh_storage.util.extras import describe_extra
 
 _USUAL_TITLES = ("nodes", "devices", "hosts", "inventory", "links", "edges", "routes")
 _FORMULA_ERRORS = ("#N/A", "#REF!", "#VALUE!", "#NAME?", "#DIV/0!")

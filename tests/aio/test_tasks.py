@@ -10,7 +10,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorageError, Node
-from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork, concurrency
+from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
+from mesh_storage.aio._concurrency import primitives as concurrency
 from tests.aio.conftest import Run, RunAtRest, Watch, assert_eventually, put
 
 

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from mesh_storage import SerializationError, Settings, UnavailableError, aio
 from mesh_storage.aio import AsyncConsensusLogRepository, AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.aio.instrumented_repository import STREAMS
+from mesh_storage.aio.repositories._instrumented import STREAMS
 from tests.aio.conftest import Run, assert_eventually, put
 from tests.support.helpers import message, occupied_async
 from tests.telemetry.recorder import Recorder

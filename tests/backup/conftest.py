@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from mesh_storage.embedded.server import EmbeddedServer
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.embedded.server import EmbeddedServer
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, Saved, save, server_of, system_server
 

@@ -14,10 +14,10 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, MeshStorage, Node, Settings, backup
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.backup.manifest import Manifest
 from mesh_storage.cli import Exit, main
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import roles
 from mesh_storage.testing import Databases
 from tests.backup.helpers import definition, rewrite, run, server_of, texts

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from mesh_storage import backup, errors
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import Saved, contents, definition, downgrade, rewrite, run, server_of
 
 pytestmark = pytest.mark.slow

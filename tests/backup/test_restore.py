@@ -14,8 +14,8 @@ import psycopg
 import pytest
 
 from mesh_storage import ConflictError, MeshStorage, Message, Settings, StorageTimeoutError, backup
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import Progress, archive, verifying
-from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import Saved, contents, definition, run
 
 pytestmark = pytest.mark.slow

@@ -27,7 +27,7 @@ from mesh_storage import (
     backup,
     schema,
 )
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.testing import Databases
 from tests.backup.helpers import Saved, downgrade, run, server_of
 

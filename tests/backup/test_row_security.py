@@ -7,7 +7,7 @@ import os
 import pytest
 
 from mesh_storage import ConfigurationError, backup, schema
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect.target import Server
 from tests.backup.helpers import contents, definition, downgrade, run, texts
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 from alembic import command
 
 from mesh_storage import ConflictError, MeshStorage, backup, schema
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.testing import Databases
 from tests.backup.helpers import Saved, contents, definition, downgrade, numbers, run, server_of, texts
 

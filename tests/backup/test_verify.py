@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from mesh_storage import InvalidInputError, MeshStorage, Settings, UnavailableError, backup
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import Progress, verifying
 from mesh_storage.cli import Exit, main
-from mesh_storage.postgres.connect.target import Server
 from tests.backup.helpers import Saved, contents, run, server_of
 
 pytestmark = pytest.mark.slow

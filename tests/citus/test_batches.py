@@ -38,7 +38,7 @@ def storage(open_storage, cluster):
 @pytest.fixture(autouse=True)
 def _only_the_cursor(monkeypatch):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.delivery_poller._RECHECKED", 0)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.delivery_poller._RECHECKED", 0)
 
 
 def wait_for_polls(number):
@@ -48,7 +48,7 @@ def wait_for_polls(number):
 
 def test_batched_calls_are_equivalent_to_unbatched_calls(open_storage, cluster, new_cluster, monkeypatch):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.batcher.max_bypassing", lambda _: 0)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.batcher.max_bypassing", lambda _: 0)
     with new_cluster() as reference:
         reference.deploy()
         compare(open_storage, cluster.url(), reference.url(), is_distributed=True)
@@ -56,7 +56,7 @@ def test_batched_calls_are_equivalent_to_unbatched_calls(open_storage, cluster, 
 
 def test_calls_for_one_worker_share_one_function_call(open_storage, cluster, monkeypatch):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.batcher.max_bypassing", lambda _: 0)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.batcher.max_bypassing", lambda _: 0)
     nodes = [cluster.node_on(worker) for worker in cluster.workers * 3]
     receivers = [cluster.receiver_on(worker) for worker in cluster.workers * 3]
     with open_storage(cluster.url(username=cluster.service), citus_direct=False) as storage:

@@ -19,12 +19,12 @@ from alembic import command as alembic
 
 import mesh_storage
 from mesh_storage import ConfigurationError, MeshStorage, Message, StorageTimeoutError, schema
+from mesh_storage._util import platforms
+from mesh_storage._util.pickle_compat import FORMER_PACKAGE
 from mesh_storage.cli import Exit, main
-from mesh_storage.pickle_compat import FORMER_PACKAGE
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import open_server
+from mesh_storage.sync._lifecycle.bootstrap import open_server
 from mesh_storage.testing import Databases
-from mesh_storage.util import platforms
 from tests.cli.conftest import SECRET, Call
 from tests.support.helpers import Raw
 from tests.support.platforms import CAN_VERIFY, needs_posix
@@ -225,14 +225,16 @@ def test_cli_help_does_not_import_heavy_dependencies(arguments: list[str]) -> No
     )
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
     modules = set(done.stderr.split())
-    own = {name for name in modules if name.startswith("mesh_storage.") and not name.startswith(FORMER_PACKAGE)}
+    placeholders = (FORMER_PACKAGE, "mesh_storage.postgres")
+    own = {name for name in modules if name.startswith("mesh_storage.") and not name.startswith(placeholders)}
     light = (
         "cli",
         "cli.arguments",
         "cli.data_arguments",
         "cli.file_arguments",
         "cli.output",
-        "pickle_compat",
+        "_util",
+        "_util.pickle_compat",
         "version",
     )
     assert own == {f"mesh_storage.{name}" for name in light}

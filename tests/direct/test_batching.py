@@ -22,8 +22,8 @@ from mesh_storage import (
     StorageTimeoutError,
     UnavailableError,
 )
-from mesh_storage.batching.operation import MAX_VALUE_SIZE
-from mesh_storage.sync.direct.batch_queue import MAX_BATCH_SIZE
+from mesh_storage._features.batching.operation import MAX_VALUE_SIZE
+from mesh_storage.sync._direct.batch_queue import MAX_BATCH_SIZE
 from tests.support import batches, reusable_database
 from tests.support.batches import batched, outcomes, started
 from tests.support.both_apis import unwrapped, without_pooler

@@ -15,7 +15,7 @@ import sqlalchemy
 
 from mesh_storage import MeshStorage, MeshStorageError, asgi
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio.direct.claim import release
+from mesh_storage.aio._direct.claim import release
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, started
 from tests.support.helpers import at_once, executed, message, occupied, opened, trigger
@@ -197,7 +197,7 @@ def test_key_is_passed_on_even_if_an_interrupt_skips_the_cleanup(mesh_storage: M
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("mesh_storage.sync.direct.batcher.Batcher.leave", interrupt)
+        patch.setattr("mesh_storage.sync._direct.batcher.Batcher.leave", interrupt)
         for _ in range(7):
             with pytest.raises(KeyboardInterrupt):
                 mesh_storage.state.put("a", b"1")
@@ -247,7 +247,7 @@ def test_cancelled_claims_share_their_release_unless_a_row_is_locked(mesh_storag
 
 def test_shutdown_signal_pauses_the_garbage_collector_but_not_in_a_child(mesh_storage_url, monkeypatch):
     resumptions = []
-    monkeypatch.setattr("mesh_storage.util.gc_pacing._call_after_shutdown", resumptions.append)
+    monkeypatch.setattr("mesh_storage._util.gc_pacing._call_after_shutdown", resumptions.append)
 
     async def main():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from mesh_storage import Settings, StorageTimeoutError, UnavailableError
+from mesh_storage._util import gc_pacing
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.util import gc_pacing
 from tests.support import batches, reusable_database
 from tests.support.batches import outcomes, waiting_calls
 from tests.support.both_apis import without_pooler
@@ -151,7 +151,7 @@ def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url,
 
 
 def test_within_stops_retrying_while_too_many_calls_are_unfinished(mesh_storage_url, tmp_path, monkeypatch):
-    monkeypatch.setattr("mesh_storage.aio.direct.executor._MAX_CALLS_FOR_RETRY", 20)
+    monkeypatch.setattr("mesh_storage.aio._direct.executor._MAX_CALLS_FOR_RETRY", 20)
 
     async def body(storage):
         relay.stop()
@@ -258,7 +258,7 @@ def test_postponed_collection_becomes_due(monkeypatch, blocks, seconds):
 
 @pytest.mark.slow
 def test_backlog_of_one_key_rejects_new_calls(mesh_storage_url, monkeypatch):
-    monkeypatch.setattr("mesh_storage.sync.direct.batcher.is_overload", lambda calls, _: calls > 2)
+    monkeypatch.setattr("mesh_storage.sync._direct.batcher.is_overload", lambda calls, _: calls > 2)
     with opened(mesh_storage_url) as storage:
         *_, error = outcomes(storage, [partial(storage.state.put, "k", value) for value in (b"1", b"2", b"3")])
         assert (type(error), error.retryable, error.committed) == (UnavailableError, True, "no")

@@ -59,7 +59,7 @@ def test_ack_of_a_receipt_is_atomic_and_repeatable(storage, raw, key):
 def test_repeated_burst_takes_one_statement_and_a_single_caller_then_leaves_the_queue(storage, monkeypatch):
     calls = [partial(storage.node_states.merge, name, {}) for name in "pqrs"]
     with monkeypatch.context() as patch:  # `outcomes` cannot wait for a call that bypasses the queue.
-        for batcher in ("aio.direct.batcher.AsyncBatcher", "sync.direct.batcher.Batcher"):
+        for batcher in ("aio._direct.batcher.AsyncBatcher", "sync._direct.batcher.Batcher"):
             patch.setattr(f"mesh_storage.{batcher}._may_bypass", lambda *_: False)
         outcomes(storage, calls)
     with executed() as statements:

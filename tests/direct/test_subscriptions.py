@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from mesh_storage import ClosedError, InvalidInputError, MeshStorageError
+from mesh_storage._util.backoff import Backoff
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.util.backoff import Backoff
 from tests.support import both_apis
 from tests.support.batches import started
 from tests.support.both_apis import without_pooler
@@ -84,8 +84,8 @@ def test_subscription_waits_through_an_outage_of_several_polls(open_storage, mes
             return pauses[-1]
 
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.subscription._WAIT_S", 0.2)
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.subscription.Backoff", RecordingBackoff)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.subscription._WAIT_S", 0.2)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.subscription.Backoff", RecordingBackoff)
     with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
         storage.messages.send(message(1))
         relay.stop()
@@ -143,8 +143,8 @@ def test_waiting_calls_let_other_tasks_run_after_a_shutdown(mesh_storage_url, is
 
 
 def test_subscription_claims_again_after_a_wait_ended_before_the_shared_query(mesh_storage_url, monkeypatch):
-    monkeypatch.setattr("mesh_storage.aio.direct.subscription._IDLE_S", -1)
-    monkeypatch.setattr("mesh_storage.aio.direct.delivery_poller.AsyncDeliveryPoller._wake", AsyncMock())
+    monkeypatch.setattr("mesh_storage.aio._direct.subscription._IDLE_S", -1)
+    monkeypatch.setattr("mesh_storage.aio._direct.delivery_poller.AsyncDeliveryPoller._wake", AsyncMock())
 
     async def receive():
         async with AsyncMeshStorage.open(mesh_storage_url) as storage:

@@ -4,7 +4,7 @@ from functools import partial
 from operator import attrgetter
 
 from mesh_storage import Mesh, Node, Route
-from mesh_storage.postgres.statement import Statement
+from mesh_storage._postgres.statement import Statement
 from tests.history.background import ITEMS
 from tests.history.case import Case, make_message
 from tests.history.cases_entries import AGGREGATES

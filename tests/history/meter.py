@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from mesh_storage.postgres.statement import Statement
+from mesh_storage._postgres.statement import Statement
 from tests.history.budget import Reads
 from tests.support import batches
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from mesh_storage.batching.methods import BatchedMethods
-from mesh_storage.changefeed.log_format import WATCHED
+from mesh_storage._features.batching.methods import BatchedMethods
+from mesh_storage._features.changefeed.log_format import WATCHED
 from mesh_storage.schema.triggers import library_tables
-from mesh_storage.sync.repositories.consumer_queue import ConsumerQueue
+from mesh_storage.sync.repositories._runtime.consumer_queue import ConsumerQueue
 from tests.history.cases import CASES
 from tests.history.cases_triggers import FIRED_BY
 from tests.support.repository_calls import REPOSITORIES, list_own_methods

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mesh_storage import retention_sql
+from mesh_storage._features import retention_sql
 from tests.support.helpers import ids, listening, message
 
 pytestmark = pytest.mark.one_server  # A distributed database has no broadcasts.

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from mesh_storage.util.extras import REQUIREMENTS, describe_extra
+from mesh_storage._util.extras import REQUIREMENTS, describe_extra
 
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 

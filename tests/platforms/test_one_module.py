@@ -42,7 +42,7 @@ except ConfigurationError as error:
 def test_only_the_platforms_module_branches_on_the_platform():
     branch = re.compile(r"(?m)^(?!\s*assert ).*\b(sys\.platform|os\.name|platform\.system)\b")
     branching = [path for path in PACKAGE.rglob("*.py") if branch.search(path.read_text(encoding="utf-8"))]
-    assert branching == [PACKAGE / "util" / "platforms.py"]
+    assert branching == [PACKAGE / "_util" / "platforms.py"]
 
 
 @needs_posix("it imitates Windows, where the other tests of this directory apply")

@@ -13,8 +13,8 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import Message, StorageTimeoutError, UnavailableError, schema
-from mesh_storage.adapters.sqlalchemy.pool_entry import PoolEntry
-from mesh_storage.postgres.connect.url import as_url
+from mesh_storage._adapters.sqlalchemy.pool_entry import PoolEntry
+from mesh_storage._postgres.connect.url import as_url
 from tests.postgres.conftest import backend
 from tests.support import batches
 from tests.support.both_apis import unwrapped
@@ -88,7 +88,7 @@ def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(open
         hold_all(stack, storage)
         assert eventually(lambda: is_refused(storage))
         for api in ("aio", "sync"):
-            monkeypatch.setattr(f"mesh_storage.{api}.postgres.pool.PoolEntry", connect_after_timeout)
+            monkeypatch.setattr(f"mesh_storage.{api}._postgres.pool.PoolEntry", connect_after_timeout)
         with (
             pytest.raises(StorageTimeoutError, match="allows no more connections") as late,
             storage.begin(timeout=1) as uow,
@@ -174,7 +174,7 @@ def test_open_reports_the_limit_after_connect_timeout(opens, url, admin):
 @pytest.mark.slow
 def test_pool_regains_all_remaining_slots_when_it_forgets_a_refusal(opens, url, admin, monkeypatch):
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.postgres.connection_limit._INTERVALS", 1)
+        monkeypatch.setattr(f"mesh_storage.{api}._postgres.connection_limit._INTERVALS", 1)
     with opens(url, pool_size=2 * LIMIT, pool_timeout=60) as storage, ExitStack() as stack:
         first = hold_all(stack, storage)
         assert eventually(lambda: is_refused(storage))

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from sqlalchemy import func, text
 
 from mesh_storage import Mesh, MeshStorageError, Node
-from mesh_storage.postgres import index_plans
-from mesh_storage.postgres.statement import Plan, Statement
+from mesh_storage._postgres import index_plans
+from mesh_storage._postgres.statement import Plan, Statement
 from tests.support.helpers import Undo, listening, node, opened, trigger
 from tests.support.pgbouncer import pgbouncer
 

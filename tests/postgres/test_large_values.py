@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import StorageTimeoutError
-from mesh_storage.adapters.psycopg import large_sends
+from mesh_storage._adapters.psycopg import large_sends
 from tests.conftest import frozen
 from tests.support.both_apis import opener
 from tests.support.platforms import needs_linux
@@ -92,7 +92,7 @@ def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatc
 @pytest.mark.extended
 def test_timeout_aborts_large_send_in_the_blocking_mode_that_windows_needs(storage, monkeypatch):
     for api in ("sync", "aio"):
-        monkeypatch.setattr(f"mesh_storage.{api}.postgres.connection.LIBPQ_SPLITS_WRITES", True)
+        monkeypatch.setattr(f"mesh_storage.{api}._postgres.connection.LIBPQ_SPLITS_WRITES", True)
     monkeypatch.setattr(large_sends, "_flush_without_gil", None)  # The other way of sending must not be needed.
     value = bytes(32 * MIB)
     storage.run(lambda uow: uow.state.put("large", value))

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from mesh_storage import MeshStorage
-from mesh_storage.postgres.connect import libpq_env
+from mesh_storage._postgres.connect import libpq_env
 
 GETENV = ctypes.CDLL(None).getenv
 GETENV.restype = ctypes.c_char_p

@@ -16,11 +16,11 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
+from mesh_storage._postgres.connect.client_timeouts import response_timeout
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util import clock
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models import StateEntry
-from mesh_storage.postgres.connect.client_timeouts import response_timeout
-from mesh_storage.postgres.connect.target import Server
-from mesh_storage.util import clock
 from tests.conftest import frozen
 from tests.postgres.conftest import Admin, backend, sessions
 from tests.support.both_apis import Open, opener

@@ -22,14 +22,14 @@ from mesh_storage import (
     UnavailableError,
     schema,
 )
-from mesh_storage.postgres.connect import session_settings
+from mesh_storage._postgres.connect import session_settings
 from mesh_storage.testing import Databases
 from tests.postgres.conftest import Admin, setting
 from tests.repositories import test_streams_and_batches
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
 
-# The library sets these in each session or transaction (mesh_storage/postgres/connect/session_settings.py).
+# The library sets these in each session or transaction (mesh_storage/_postgres/connect/session_settings.py).
 SAID = {
     "DateStyle": "German, YMD",
     "IntervalStyle": "sql_standard",

@@ -15,7 +15,7 @@ import pytest
 from psycopg.waiting import READY_W, WAIT_R, WAIT_RW, Ready, Wait
 
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio.postgres.socket_wait import AsyncSocketWaiter
+from mesh_storage.aio._postgres.socket_wait import AsyncSocketWaiter
 from tests.postgres.conftest import Admin, sessions
 from tests.support.both_apis import new_uvloop
 from tests.support.timing import assert_best_time

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from mesh_storage.postgres.statement import Statement
+from mesh_storage._postgres.statement import Statement
 from mesh_storage.testing import Databases
 from tests.postgres.conftest import Admin
 

@@ -16,7 +16,7 @@ from sqlalchemy import text
 
 from mesh_storage import MeshStorage, Settings, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
-from mesh_storage.sync.postgres.transaction import Transaction
+from mesh_storage.sync._postgres.transaction import Transaction
 from tests.postgres.conftest import setting
 from tests.support.helpers import occupied
 from tests.support.processes import eventually

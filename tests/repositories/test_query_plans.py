@@ -14,10 +14,10 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 from mesh_storage import Delivery, MeshStorage, Message, UnitOfWork
-from mesh_storage.adapters.psycopg.prepared import Prepared
-from mesh_storage.messaging.sql.claim import MESSAGES
+from mesh_storage._adapters.psycopg.prepared import Prepared
+from mesh_storage._features.messaging.sql.claim import MESSAGES
+from mesh_storage._util import clock
 from mesh_storage.testing import Databases
-from mesh_storage.util import clock
 from tests.support.processes import eventually
 from tests.support.repository_calls import DAY, METHODS, Work, fill, id_of, message
 

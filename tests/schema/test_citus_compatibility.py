@@ -19,25 +19,25 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import Delivery, MeshStorage, MeshStorageError, Message, UnitOfWork, schema
-from mesh_storage.batching.deliveries import CLAIM_EACH, CLAIM_ON_SHARD
+from mesh_storage._features.batching.deliveries import CLAIM_EACH, CLAIM_ON_SHARD
+from mesh_storage._features.messaging.sql import ack as ack_sql
+from mesh_storage._features.messaging.sql import claim as claim_sql
+from mesh_storage._features.messaging.sql import delete as delete_sql
+from mesh_storage._features.messaging.sql import discard as discard_sql
+from mesh_storage._features.messaging.sql import enqueue as enqueue_sql
+from mesh_storage._features.messaging.sql import outcomes
+from mesh_storage._features.messaging.sql import settle as settle_sql
+from mesh_storage._features.messaging.sql.purge import PURGE
+from mesh_storage._features.nodes import heartbeat_sql, removal_sql
+from mesh_storage._mapping.pagination import Page
+from mesh_storage._postgres.statement import Statement
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.messaging.sql import ack as ack_sql
-from mesh_storage.messaging.sql import claim as claim_sql
-from mesh_storage.messaging.sql import delete as delete_sql
-from mesh_storage.messaging.sql import discard as discard_sql
-from mesh_storage.messaging.sql import enqueue as enqueue_sql
-from mesh_storage.messaging.sql import outcomes
-from mesh_storage.messaging.sql import settle as settle_sql
-from mesh_storage.messaging.sql.purge import PURGE
 from mesh_storage.models import table_names
 from mesh_storage.models.base import Base
-from mesh_storage.nodes import heartbeat_sql, removal_sql
-from mesh_storage.postgres.statement import Statement
 from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
 from mesh_storage.schema.triggers import library_tables as library_triggers
-from mesh_storage.sync.postgres.transaction import Transaction
-from mesh_storage.tables.pagination import Page
+from mesh_storage.sync._postgres.transaction import Transaction
 from tests.support.repository_calls import message
 from tests.support.schema_helpers import execute, rows
 from tools import queue_sql

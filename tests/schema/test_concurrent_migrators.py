@@ -22,7 +22,7 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import event
 
 from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError, schema
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.schema.migrations import lock_timeouts, ops, runner
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, system_server

@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from sqlalchemy import text
 
 from mesh_storage import ConfigurationError, Delivery, MeshStorage, Settings, UnavailableError, UnitOfWork, schema
-from mesh_storage.postgres.connect.conninfo import connect_arguments, replica_arguments
+from mesh_storage._postgres.connect.conninfo import connect_arguments, replica_arguments
 from tests.support.helpers import consume_all, dead, send
 
 FULL = "me:p%40ss@one:5433,two:5434/mesh?target_session_attrs=read-write&connect_timeout=3&application_name=a+b%20c"

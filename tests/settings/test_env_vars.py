@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pydantic import SecretStr
 
 from mesh_storage import ConfigurationError, Settings
-from mesh_storage.postgres.connect.conninfo import connect_arguments
+from mesh_storage._postgres.connect.conninfo import connect_arguments
 
 NOT_OURS = {  # Kubernetes sets such variables for every service, whatever the service's name.
     "MESH_STORAGE_SERVICE_HOST": "10.96.0.12",

@@ -17,7 +17,7 @@ import psycopg
 import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, MeshStorageError, Settings, UnavailableError, schema
-from mesh_storage.embedded.server import EmbeddedServer
+from mesh_storage._postgres.embedded.server import EmbeddedServer
 from tests.support.helpers import occupied
 from tests.support.postgres_servers import reconfigure
 from tests.support.processes import ROOT, start_alembic

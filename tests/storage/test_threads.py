@@ -21,7 +21,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage, MeshStorageError, UnavailableError, UnitOfWork
-from mesh_storage.sync.postgres.connection import ServerConnection
+from mesh_storage.sync._postgres.connection import ServerConnection
 from tests.support.helpers import HOUR, POLL, Raw, occupied, opened, put, stored
 from tests.support.processes import eventually, holds_in_a_child, python
 

@@ -11,10 +11,11 @@ import pytest
 from pydantic import TypeAdapter
 
 import mesh_storage
+from mesh_storage._features.changefeed.mirror_view import Snapshot
+from mesh_storage._features.retention_sql import Maintained
+from mesh_storage._postgres.types.value_size import CallTooLargeError
 from mesh_storage.backup import Progress
 from mesh_storage.backup.manifest import Dependency
-from mesh_storage.changefeed.mirror_view import Snapshot
-from mesh_storage.retention_sql import Maintained
 
 FORMER_MODULES = {
     "Backlog": "deliveries",
@@ -51,11 +52,22 @@ def test_internal_types_keep_old_module_path_in_pickles(value: object, former: s
     assert pickle.loads(pickle.dumps(value)) == value  # noqa: S301 - the test's own data
 
 
+def test_error_for_a_large_call_keeps_its_pickle_path() -> None:
+    error = CallTooLargeError("too large", field="values")
+    assert named_class(type(error)) == [b"cmesh_storage.postgres.types.value_size", b"CallTooLargeError"]
+    assert pickle.loads(pickle.dumps(error)).field == "values"  # noqa: S301 - the test's own data
+
+
 @pytest.mark.extended
-def test_old_pickle_path_loads_without_importing_package_first() -> None:
-    data = reference("mesh_storage.statements.pages", "Page")
+@pytest.mark.parametrize(
+    ("module", "name"), [("statements.pages", "Page"), ("postgres.types.value_size", "CallTooLargeError")]
+)
+def test_old_pickle_path_loads_without_importing_package_first(module: str, name: str) -> None:
+    data = reference(f"mesh_storage.{module}", name)
     program = f"import pickle; print(pickle.loads({data!r}).__name__)"
-    assert subprocess.run([sys.executable, "-c", program], check=True, capture_output=True).stdout == b"Page\n"
+    assert subprocess.run([sys.executable, "-c", program], check=True, capture_output=True).stdout.split() == [
+        name.encode()
+    ]
 
 
 def test_pydantic_resolves_the_annotations_of_a_public_type() -> None:

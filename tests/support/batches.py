@@ -21,7 +21,7 @@ Call = Callable[[], Any]
 def always_batched(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send even the first calls in batches. Normally, they would run separately because the queue is idle."""
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}.direct.batcher.max_bypassing", lambda _: 0)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.batcher.max_bypassing", lambda _: 0)
 
 
 def waiting_calls(storage: MeshStorage) -> int:

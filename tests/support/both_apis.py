@@ -16,8 +16,8 @@ from pydantic import SecretStr
 
 from mesh_storage import Delivery, MeshStorage, Settings, Telemetry, UnitOfWork
 from mesh_storage.aio import AsyncLease, AsyncMeshStorage, AsyncMirror
-from mesh_storage.aio.direct.subscription import AsyncSubscription
-from mesh_storage.aio.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio._direct.subscription import AsyncSubscription
+from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
 from tests.support import roles
 from tests.support.helpers import opened
 from tests.support.pgbouncer import pgbouncer

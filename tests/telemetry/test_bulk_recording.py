@@ -21,8 +21,8 @@ from opentelemetry.sdk.metrics.view import (
 )
 
 from mesh_storage import MeshStorage, Telemetry
-from mesh_storage.adapters import opentelemetry as adapter
-from mesh_storage.adapters.opentelemetry import Series
+from mesh_storage._adapters import opentelemetry as adapter
+from mesh_storage._adapters.opentelemetry import Series
 from tests.support.helpers import at_once
 
 DELTA = {Histogram: AggregationTemporality.DELTA}
@@ -76,7 +76,7 @@ def export(options: dict[str, Any], *, in_bulk: bool) -> list[Any]:
 @pytest.mark.parametrize("views", [[], VIEWS])
 def test_bulk_recording_exports_the_same_points_for_every_view_and_reader(recorded: list[Any], views) -> None:
     exported = export({"views": views}, in_bulk=True)
-    assert len(recorded) < 30, "the SDK's private attributes have changed; adapt adapters/opentelemetry.py"
+    assert len(recorded) < 30, "the SDK's private attributes have changed; adapt _adapters/opentelemetry.py"
     assert exported == export({"views": views}, in_bulk=False)
 
 
@@ -86,7 +86,7 @@ def test_exemplar_filter_that_needs_no_span_sees_every_value(recorded: list[Any]
 
 
 def test_unknown_sdk_gets_every_value_through_the_public_api(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mesh_storage.adapters.opentelemetry._find_aggregation", lambda stream, _: stream.renamed)
+    monkeypatch.setattr("mesh_storage._adapters.opentelemetry._find_aggregation", lambda stream, _: stream.renamed)
     assert export({}, in_bulk=True) == export({}, in_bulk=False)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from mesh_storage import Delivery, MeshStorage, StorageTimeoutError, UnavailableError, UnitOfWork
 from mesh_storage.models.base import new_id
-from mesh_storage.sync.postgres.connection import ServerConnection
+from mesh_storage.sync._postgres.connection import ServerConnection
 from mesh_storage.testing import Databases, MessageFactory
 from tests.support.helpers import occupied, opened
 from tests.support.processes import eventually

@@ -11,8 +11,8 @@ from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy import Engine, event
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, Message, NotFoundError, UnavailableError
-from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.url import parse_url
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.connect.url import parse_url
 from mesh_storage.telemetry.pool_metrics import PoolMetrics
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
 from tests.support.helpers import end_session, message

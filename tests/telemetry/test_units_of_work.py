@@ -14,7 +14,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy import select
 
 from mesh_storage import MeshStorage, Node, Telemetry, UnavailableError
-from mesh_storage.sync.postgres.connection import ServerConnection
+from mesh_storage.sync._postgres.connection import ServerConnection
 from tests.support.helpers import occupied, opened
 from tests.telemetry.recorder import Recorder
 

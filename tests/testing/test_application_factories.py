@@ -12,7 +12,7 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.testing import AggregateFactory, MeshFactory, NodeFactory, RouteFactory
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
-from tests.tracking.models import Rack, Site, Unit, create_tables
+from tests.unit_of_work.tracking.models import Rack, Site, Unit, create_tables
 
 
 class SiteFactory(AggregateFactory):

@@ -18,7 +18,7 @@ import psycopg
 import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, UnavailableError, schema, testing
-from mesh_storage.postgres.connect.target import Server
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage.testing import Databases, fresh_databases
 from tests.support.helpers import Raw
 from tests.support.processes import ROOT, eventually

@@ -1,5 +1,6 @@
 """docs/queue.sql shows the queue's statements unchanged."""
 
+import pkgutil
 import re
 from importlib import import_module
 
@@ -43,15 +44,13 @@ def test_formatter_changes_only_whitespace(sql):
 @pytest.mark.parametrize("name", queue_sql.MODULES)
 def test_file_contains_each_statement_of_a_module(name):
     shown = " ".join(list_tokens(re.sub(r"(?m)^--.*", "", queue_sql.TARGET.read_text(encoding="utf-8"))))
-    statements = [*queue_sql.list_statements(import_module(f"{queue_sql.PACKAGE}.{name}"))]
+    statements = [*queue_sql.list_statements(import_module(name))]
     assert statements
     for label, _, statement in statements:
         assert " ".join(list_tokens(queue_sql.render(statement))) in shown, label
 
 
 def test_file_covers_every_module_of_statements():
-    directory = queue_sql.ROOT.joinpath(*queue_sql.PACKAGE.split("."), "sql")
-    assert {f"sql.{path.stem}" for path in directory.glob("*.py")} - {*queue_sql.MODULES} == {
-        "sql.__init__",
-        "sql.common",
-    }
+    package = import_module(f"{queue_sql.MESSAGING}.sql")
+    names = {module.name for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}.")}
+    assert names - {*queue_sql.MODULES} == {f"{package.__name__}.common"}

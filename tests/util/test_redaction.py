@@ -15,9 +15,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import MeshStorage, MeshStorageError
+from mesh_storage._util.redaction import Secret, as_secret
 from mesh_storage.cli import Exit, main
 from mesh_storage.testing import Databases
-from mesh_storage.util.redaction import Secret, as_secret
 
 RED = "\x1b[31m\r\u202e"
 ESCAPED = r"\x1b[31m\r\u202e"

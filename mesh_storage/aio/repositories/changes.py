@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.changefeed.app_tables import LOOK_UP, service_tables
-from mesh_storage.changefeed.cursor import CURSOR, Cursor, cursor_of, decode
-from mesh_storage.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
-from mesh_storage.changefeed.types import Batch, Watchable
-from mesh_storage.changefeed.visible_keys import VisibleKeys
-from mesh_storage.kv.prefix_range import key_range
-from mesh_storage.postgres.spool import Spool
-from mesh_storage.postgres.statement import Row
-from mesh_storage.tables.call_modes import reads
+from mesh_storage._features.call_modes import reads
+from mesh_storage._features.changefeed.app_tables import LOOK_UP, service_tables
+from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, decode
+from mesh_storage._features.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
+from mesh_storage._features.changefeed.types import Batch, Watchable
+from mesh_storage._features.changefeed.visible_keys import VisibleKeys
+from mesh_storage._features.kv.prefix_range import key_range
+from mesh_storage._postgres.spool import Spool
+from mesh_storage._postgres.statement import Row
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
 
 
 class AsyncChangeReader:

@@ -12,18 +12,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from operator import itemgetter
 
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.base import AsyncRepository
+from mesh_storage._features.call_modes import autocommits, idempotent, reads
+from mesh_storage._features.raft import entry_encoding
+from mesh_storage._features.raft import sql as raft_sql
+from mesh_storage._features.raft.entry_encoding import NewEntries
+from mesh_storage._features.raft.types import HardState, Snapshot, StoredState, broken
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.table_sql import TableStatements
+from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories._runtime.base import AsyncRepository
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.models import JSON, LogEntry
-from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.raft import entry_encoding
-from mesh_storage.raft import sql as raft_sql
-from mesh_storage.raft.entry_encoding import NewEntries
-from mesh_storage.raft.types import HardState, Snapshot, StoredState, broken
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, idempotent, reads
-from mesh_storage.tables.sql import TableStatements
 
 _NAME_LENGTH = 255
 _MAX_VIOLATIONS = 1000

@@ -7,19 +7,19 @@ import hmac
 import secrets
 from typing import Any
 
-from mesh_storage.aio.concurrency import call_blocking
+from mesh_storage._features.call_modes import autocommits, reads
+from mesh_storage._features.nodes.removal_sql import MESH_CASCADE
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.listeners import WRITES
+from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.session_path import bulk
+from mesh_storage._postgres.statement import Statement
+from mesh_storage.aio._concurrency.primitives import call_blocking
+from mesh_storage.aio.repositories._model_paths.session import AsyncSessionPath
 from mesh_storage.aio.repositories.model import AsyncModelRepository, Load
-from mesh_storage.aio.repositories.paths.session import AsyncSessionPath
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import Mesh
 from mesh_storage.models.type_variables import MeshT
-from mesh_storage.nodes.removal_sql import MESH_CASCADE
-from mesh_storage.orm.fallback import bulk
-from mesh_storage.orm.listeners import WRITES
-from mesh_storage.orm.model_info import ModelInfo, model_of
-from mesh_storage.postgres.statement import Statement
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, reads
 
 _MESHES = model_of(Mesh)
 _SET_JOIN_KEY_HASH = Statement("UPDATE mesh SET mesh_join_key_hash = :hash, updated = now() WHERE mesh_id = :id")

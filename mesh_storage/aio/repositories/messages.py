@@ -8,30 +8,30 @@ from datetime import datetime
 from functools import partial
 from typing import Any, cast
 
-from mesh_storage.aio.repositories.base import AsyncPaginator
-from mesh_storage.aio.repositories.delivery_queue import AsyncDeliveryQueue
-from mesh_storage.aio.repositories.maintenance import AsyncMaintenance
+from mesh_storage._features.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
+from mesh_storage._features.messaging.sql import delete as delete_sql
+from mesh_storage._features.messaging.sql import enqueue as enqueue_sql
+from mesh_storage._features.messaging.sql import store as store_sql
+from mesh_storage._features.messaging.sql.claim import MESSAGES
+from mesh_storage._features.messaging.types import check_receiver, check_times
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.criteria_cache import Criterion
+from mesh_storage._mapping.keyset import KeysetPosition, Listing, OrderBy
+from mesh_storage._mapping.pagination import MAX_ROWS, Page, Position
+from mesh_storage._postgres.statement import Parameters, Row, index_by_key
+from mesh_storage._util.call_sites import find_call_site, is_first_report
+from mesh_storage._util.durations import YEAR_S, Duration
+from mesh_storage.aio.repositories._runtime.base import AsyncPaginator
+from mesh_storage.aio.repositories._runtime.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.aio.repositories._runtime.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.model import EXPRESSIONS, AsyncRuntimeReader, Load
 from mesh_storage.errors import (
     AlreadyExistsError,
     ConflictError,
     NotFoundError,
 )
-from mesh_storage.messaging.sql import delete as delete_sql
-from mesh_storage.messaging.sql import enqueue as enqueue_sql
-from mesh_storage.messaging.sql import store as store_sql
-from mesh_storage.messaging.sql.claim import MESSAGES
-from mesh_storage.messaging.types import check_receiver, check_times
 from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import mark_written
-from mesh_storage.orm.criteria_cache import Criterion
-from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
-from mesh_storage.postgres.statement import Parameters, Row, index_by_key
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, autocommits_if, has_no_key, idempotent, reads
-from mesh_storage.tables.pagination import MAX_ROWS, Page, Position
-from mesh_storage.util.call_sites import find_call_site, is_first_report
-from mesh_storage.util.durations import YEAR_S, Duration
 
 logger = logging.getLogger("mesh_storage")
 

@@ -9,14 +9,28 @@ from typing import Any, Generic, TypeAlias
 from sqlalchemy import ClauseElement
 from sqlalchemy.orm import QueryableAttribute
 
-from mesh_storage.aio.postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories.paths.base import AsyncCallPath
-from mesh_storage.aio.repositories.paths.choice import choose_delete_path, choose_path
-from mesh_storage.aio.repositories.paths.detached_writer import AsyncDetachedWriter
-from mesh_storage.aio.repositories.paths.direct import AsyncDirectPath
-from mesh_storage.aio.repositories.paths.session import AsyncSessionPath
-from mesh_storage.aio.repositories.paths.tracked import AsyncTrackedPath
-from mesh_storage.aio.repositories.paths.tracked_writer import AsyncTrackedWriter
+from mesh_storage._features.call_modes import autocommits, reads
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.column_defaults import Names
+from mesh_storage._mapping.criteria_cache import Criterion
+from mesh_storage._mapping.fast_path.allowlist import allowlist_of, allows_load
+from mesh_storage._mapping.fast_path.eager_loading import checked_load
+from mesh_storage._mapping.fast_path.lookups import match_unique
+from mesh_storage._mapping.keyset import KeysetPosition, Listing, OrderBy
+from mesh_storage._mapping.listeners import ALL_CALLS, DELETES, READS, WRITES
+from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._mapping.pagination import MAX_ROWS, Page
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories._model_paths.base import AsyncCallPath
+from mesh_storage.aio.repositories._model_paths.choice import choose_delete_path, choose_path
+from mesh_storage.aio.repositories._model_paths.detached_writer import AsyncDetachedWriter
+from mesh_storage.aio.repositories._model_paths.direct import AsyncDirectPath
+from mesh_storage.aio.repositories._model_paths.session import AsyncSessionPath
+from mesh_storage.aio.repositories._model_paths.tracked import AsyncTrackedPath
+from mesh_storage.aio.repositories._model_paths.tracked_writer import AsyncTrackedWriter
 from mesh_storage.errors import (
     ConflictError,
     InvalidInputError,
@@ -24,20 +38,6 @@ from mesh_storage.errors import (
     NotFoundError,
 )
 from mesh_storage.models.change_watcher import ChangeWatcher
-from mesh_storage.orm.allowlist import allowlist_of, allows_load
-from mesh_storage.orm.column_codecs import is_sql
-from mesh_storage.orm.column_defaults import Names
-from mesh_storage.orm.criteria_cache import Criterion
-from mesh_storage.orm.eager_loading import checked_load
-from mesh_storage.orm.keyset import KeysetPosition, Listing, OrderBy
-from mesh_storage.orm.listeners import ALL_CALLS, DELETES, READS, WRITES
-from mesh_storage.orm.lookups import match_unique
-from mesh_storage.orm.model_info import ForUpdate, M, ModelInfo, model_of
-from mesh_storage.orm.write_values import preparer_of
-from mesh_storage.postgres.statement import Row, Statement
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, reads
-from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 Load: TypeAlias = Iterable[object]
 """Relationships such as `[Node.state]`, or loader options such as `selectinload(...)`. On a detached object, accessing

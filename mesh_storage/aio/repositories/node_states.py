@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
+from mesh_storage._citus.worker_calls import GET_STATES
+from mesh_storage._features.call_modes import autocommits, idempotent, reads
+from mesh_storage._features.nodes import heartbeat_sql as sql
+from mesh_storage._features.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.pagination import MAX_ROWS
+from mesh_storage._postgres.statement import Statement
+from mesh_storage._postgres.types import jsonb
+from mesh_storage._util.durations import CENTURY_S, Duration, check_duration
+from mesh_storage.aio.repositories._runtime.kv_base import AsyncEntryRepository
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, NodeState
-from mesh_storage.nodes import heartbeat_sql as sql
-from mesh_storage.nodes.heartbeat_sql import NODE_STATES
-from mesh_storage.postgres.statement import Statement
-from mesh_storage.postgres.types import jsonb
-from mesh_storage.sharding.worker_calls import GET_STATES
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, idempotent, reads
-from mesh_storage.tables.pagination import MAX_ROWS
-from mesh_storage.util.durations import CENTURY_S, Duration, check_duration
 
 _MAX_AGE_S = 10 * CENTURY_S
 

@@ -9,31 +9,31 @@ from typing import Any, Unpack
 
 import sqlalchemy as sa
 
-from mesh_storage.aio.postgres.private_session import read_in_session
+from mesh_storage._features.call_modes import autocommits, reads
+from mesh_storage._features.changefeed.types import WATCHABLE
+from mesh_storage._features.nodes import removal_sql
+from mesh_storage._features.nodes.filters import NodeFilters, NodeOrder, takes_filters
+from mesh_storage._features.nodes.listing import NODES, NodeListing, ambiguous_names, with_states
+from mesh_storage._features.nodes.selectors import parse_selector
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.column_defaults import Names, attribute_list
+from mesh_storage._mapping.criteria_cache import Criterion
+from mesh_storage._mapping.keyset import Listing, OrderBy
+from mesh_storage._mapping.labels import check_keys, check_labels
+from mesh_storage._mapping.listeners import DELETES, READS
+from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, model_of
+from mesh_storage._mapping.pagination import MAX_ROWS, Page
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage._postgres.statement import Row
+from mesh_storage._postgres.types.timestamps import MIN_TIME
+from mesh_storage.aio._postgres.private_session import read_in_session
+from mesh_storage.aio.repositories._runtime.node_cleanup import AsyncNodeCleanup
 from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRuntimeReader, Load
-from mesh_storage.aio.repositories.node_cleanup import AsyncNodeCleanup
-from mesh_storage.changefeed.types import WATCHABLE
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
-from mesh_storage.nodes import removal_sql
-from mesh_storage.nodes.filters import NodeFilters, NodeOrder, takes_filters
-from mesh_storage.nodes.listing import NODES, NodeListing, ambiguous_names, with_states
-from mesh_storage.nodes.selectors import parse_selector
-from mesh_storage.orm.column_defaults import Names, attribute_list
-from mesh_storage.orm.criteria_cache import Criterion
-from mesh_storage.orm.keyset import Listing, OrderBy
-from mesh_storage.orm.listeners import DELETES, READS
-from mesh_storage.orm.model_info import ForUpdate, ModelInfo, model_of
-from mesh_storage.orm.write_values import preparer_of
-from mesh_storage.postgres.statement import Row
-from mesh_storage.postgres.types.timestamps import MIN_TIME
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, reads
-from mesh_storage.tables.labels import check_keys, check_labels
-from mesh_storage.tables.pagination import MAX_ROWS, Page
 
 
 class AsyncNodeRepository(AsyncModelRepository[NodeT]):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.aio.repositories.kv_base import AsyncEntryRepository
-from mesh_storage.kv.sql import ROUTING_TABLE
+from mesh_storage._features.call_modes import autocommits, idempotent, reads
+from mesh_storage._features.kv.sql import ROUTING_TABLE
+from mesh_storage._mapping.table_sql import values_by_key
+from mesh_storage._postgres.statement import Statement
+from mesh_storage.aio.repositories._runtime.kv_base import AsyncEntryRepository
 from mesh_storage.models import JSON, RoutingEntry
-from mesh_storage.postgres.statement import Statement
-from mesh_storage.tables.call_modes import autocommits, idempotent, reads
-from mesh_storage.tables.sql import values_by_key
 
 # A single statement sees a consistent snapshot of the table.
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")

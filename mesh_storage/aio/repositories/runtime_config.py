@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
+from mesh_storage._features.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, reads
+from mesh_storage._features.kv.sql import RUNTIME_CONFIG
+from mesh_storage._util.durations import Duration
+from mesh_storage.aio.repositories._runtime.kv_expiring import AsyncExpiringRepository
 from mesh_storage.errors import NotFoundError
-from mesh_storage.kv.sql import RUNTIME_CONFIG
 from mesh_storage.models import JSON, ConfigEntry
-from mesh_storage.tables.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, reads
-from mesh_storage.util.durations import Duration
 
 
 class AsyncRuntimeConfigRepository(AsyncExpiringRepository[ConfigEntry]):

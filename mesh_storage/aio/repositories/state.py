@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage.aio.repositories.kv_expiring import AsyncExpiringRepository
-from mesh_storage.kv.sql import STATE
+from mesh_storage._features.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, locks
+from mesh_storage._features.kv.sql import STATE
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.statement import Statement
+from mesh_storage._util.durations import Duration
+from mesh_storage.aio.repositories._runtime.kv_expiring import AsyncExpiringRepository
 from mesh_storage.models import StateEntry
-from mesh_storage.postgres.statement import Statement
-from mesh_storage.tables import validation
-from mesh_storage.tables.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, locks
-from mesh_storage.util.durations import Duration
 
 _IDLE = "idle_in_transaction_session_timeout"
 # This statement locks the lease's row, which stops other processes from taking over the lease. A stalled transaction

@@ -14,7 +14,7 @@ from mesh_storage import MeshStorage, Settings
 from mesh_storage.cli.data import config, files, meshes, nodes, queue, routes, tasks
 from mesh_storage.cli.data.display import plain
 from mesh_storage.cli.output import Answer
-from mesh_storage.sync.bootstrap import opened
+from mesh_storage.sync._lifecycle.bootstrap import opened
 
 Action = Callable[[argparse.Namespace, MeshStorage], Answer]
 _COMMANDS: dict[str, Mapping[str, Action]] = {

@@ -11,10 +11,10 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from mesh_storage import Page
+from mesh_storage._util.redaction import printable
 from mesh_storage.cli.data.table_layout import find_width, lay_out
 from mesh_storage.cli.output import Answer, Exit, show
 from mesh_storage.topology.json_format import exact
-from mesh_storage.util.redaction import printable
 
 T = TypeVar("T")
 Item = dict[str, Any]

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 
 import psycopg
 
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import ConfigurationError, ConflictError, translate
-from mesh_storage.postgres.connect.target import Server
 from mesh_storage.schema import deploy
 from mesh_storage.schema.distribution import plan, preflight
 from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog, summarize
@@ -18,8 +19,7 @@ from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import Driver, column, execute, literals, numbers, translated, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 from mesh_storage.settings import Settings
-from mesh_storage.sync.bootstrap import opened, require_session
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import opened, require_session
 
 __all__ = [
     "CHANGES",

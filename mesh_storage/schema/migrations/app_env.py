@@ -15,8 +15,9 @@ import sqlalchemy
 import sqlalchemy.exc
 from pydantic import SecretStr
 
-from mesh_storage.adapters.alembic import get_command, get_options
-from mesh_storage.adapters.alembic_lock import claim_environment, nested_in
+from mesh_storage._adapters.alembic import get_command, get_options
+from mesh_storage._adapters.alembic_lock import claim_environment, nested_in
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
 from mesh_storage.models import alembic_hooks, name_collisions, table_names
 from mesh_storage.schema import deploy
@@ -33,8 +34,7 @@ from mesh_storage.schema.migrations import (
 from mesh_storage.schema.privileges import app_tables, auto_grant
 from mesh_storage.schema.sql_helpers import is_permission_denied, rows
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.sync.bootstrap import require_session
-from mesh_storage.util.redaction import as_secret
+from mesh_storage.sync._lifecycle.bootstrap import require_session
 
 IncludeObject: TypeAlias = Callable[[Any, str | None, str, bool, Any], bool]
 """Alembic's `include_object` hook: `(object, name, type, reflected, compare_to)` -> whether to compare the object."""

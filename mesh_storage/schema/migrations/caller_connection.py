@@ -11,7 +11,7 @@ from typing import Any
 
 import sqlalchemy
 
-from mesh_storage.adapters.sqlalchemy import await_only
+from mesh_storage._adapters.sqlalchemy import await_only
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.schema.migrations import lock_timeouts, runner
 from mesh_storage.schema.sql_helpers import execute, is_autocommit, literals, rows, value

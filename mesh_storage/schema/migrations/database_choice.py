@@ -14,13 +14,13 @@ import sqlalchemy
 import sqlalchemy.exc
 from pydantic import SecretStr
 
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.connect.url import as_url, parse_url
+from mesh_storage._util.redaction import as_secret, printable
 from mesh_storage.errors import ConfigurationError, MeshStorageError
-from mesh_storage.postgres.connect.target import Server
-from mesh_storage.postgres.connect.url import as_url, parse_url
 from mesh_storage.schema.migrations import template_guard
 from mesh_storage.settings import Settings, settings_of
-from mesh_storage.sync.bootstrap import open_server
-from mesh_storage.util.redaction import as_secret, printable
+from mesh_storage.sync._lifecycle.bootstrap import open_server
 
 logger = logging.getLogger("mesh_storage")
 
@@ -80,7 +80,7 @@ def _announce(config: Any, address: str) -> None:
 
 
 def _warn_of_default() -> None:
-    from mesh_storage.embedded.server import default_home
+    from mesh_storage._postgres.embedded.server import default_home
 
     home = str(default_home())
     logger.warning(

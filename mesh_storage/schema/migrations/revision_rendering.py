@@ -8,7 +8,7 @@ from typing import Any, Literal
 import sqlalchemy as sa
 from sqlalchemy.schema import conv
 
-from mesh_storage.adapters.alembic import get_options
+from mesh_storage._adapters.alembic import get_options
 
 _FOREIGN_KEY_OPTIONS = ("onupdate", "ondelete", "initially", "deferrable", "use_alter", "match")
 

@@ -13,15 +13,15 @@ import sqlalchemy
 import sqlalchemy.event
 import sqlalchemy.exc
 
-from mesh_storage.adapters.sqlalchemy.listeners import SilentConnection
+from mesh_storage._adapters.sqlalchemy.listeners import SilentConnection
+from mesh_storage._postgres.connect import session_settings
+from mesh_storage._util.backoff import with_jitter
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.postgres.connect import session_settings
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import lock_timeouts
 from mesh_storage.schema.sql_helpers import Driver, execute, numbers, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
-from mesh_storage.sync.postgres import engine
-from mesh_storage.util.backoff import with_jitter
+from mesh_storage.sync._postgres import engine
 
 logger = logging.getLogger("mesh_storage")
 IN_USE = (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected)

@@ -12,9 +12,9 @@ from contextlib import contextmanager
 
 from sqlalchemy import Connection, Engine, event
 
+from mesh_storage._postgres.connect.url import parse_url
+from mesh_storage._util.redaction import as_secret
 from mesh_storage.errors import ConfigurationError
-from mesh_storage.postgres.connect.url import parse_url
-from mesh_storage.util.redaction import as_secret
 
 _VARIABLE = "MESH_STORAGE_TEST_TEMPLATE_URL"
 """An environment variable also reaches an `alembic` command that runs in a subprocess."""

@@ -1,0 +1,209 @@
+"""Emit SQLAlchemy's execution events for repository statements, which bypass SQLAlchemy's execution layer.
+
+Under asyncio, everything in this module runs in SQLAlchemy's greenlet, so that a listener can execute SQL.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import psycopg
+import sqlalchemy
+from psycopg.pq.abc import PGresult
+from sqlalchemy.engine import ExceptionContext, IteratorResult
+from sqlalchemy.engine.result import SimpleResultMetaData
+from sqlalchemy.exc import DBAPIError
+
+from mesh_storage._adapters.sqlalchemy.listeners import Listener
+from mesh_storage._postgres.statement import Parameters, Row, Statement
+from mesh_storage.errors import ConfigurationError
+
+Send = Callable[[Statement, Parameters], tuple[list[Row], PGresult | None]]
+"""Executes a statement, and returns its rows and libpq's result. A streamed query has neither."""
+
+_OF_CONNECTION = ("before_execute", "before_cursor_execute", "after_cursor_execute", "after_execute")
+
+
+def execute_with_events(
+    connection: Any, by_event: dict[str, list[Listener]], statement: Statement, parameters: Any, send: Send
+) -> list[Row]:
+    """Execute a statement between its events, with any changes that listeners make to its SQL and parameters."""
+    if connection._has_events:
+        by_event = by_event | {event: [*getattr(connection.dispatch, event)] for event in _OF_CONNECTION}
+    dialect = connection.dialect
+    options = connection.get_execution_options()
+    sql = statement.sql.decode()
+    parameters = parameters or {}
+    is_many = parameters.__class__ is list
+    clause = (
+        sqlalchemy.text(sql.replace(":", r"\:")) if by_event["before_execute"] or by_event["after_execute"] else None
+    )
+    for listener in by_event["before_execute"]:
+        clause, _, parameters = listener(connection, clause, [], parameters, options)
+        if not isinstance(clause, sqlalchemy.TextClause):
+            raise ConfigurationError("a before_execute listener may replace a repository's text() only with text()")
+        sql = clause.text.replace(r"\:", ":")
+
+    cursor = ListenerCursor(connection, statement, send)
+    context = dialect.execution_ctx_cls.__new__(dialect.execution_ctx_cls)
+    context.dialect = dialect
+    context.root_connection = connection
+    context.cursor = cursor
+    context.execution_options = options
+    context.statement = sql
+    context.parameters = parameters if is_many else [parameters]
+    context.is_text = True
+    try:
+        for listener in by_event["before_cursor_execute"]:
+            sql, parameters = listener(connection, cursor, sql, parameters, context, is_many)
+        rows = cursor.execute_statement(sql, parameters, by_event["do_execute"], context)
+    except BaseException as error:
+        _Failure(connection.engine, error, context, sql, parameters).emit()
+        raise
+    for listener in by_event["after_cursor_execute"]:
+        listener(connection, cursor, sql, parameters, context, is_many)
+    for listener in by_event["after_execute"]:
+        listener(connection, clause, [], parameters, options, _Result(context, rows))
+    return rows
+
+
+def emit_connect_error(engine: sqlalchemy.Engine, error: psycopg.Error) -> None:
+    _Failure(engine, error, None, None, None).emit()
+
+
+class _Column(NamedTuple):
+    """An item of a DBAPI cursor's `description`."""
+
+    name: str
+    type_code: int
+    display_size: None = None
+    internal_size: None = None
+    precision: None = None
+    scale: None = None
+    null_ok: None = None
+
+
+class ListenerCursor:
+    """The cursor that listeners receive. It describes the repository's statement, and executes their own SQL.
+
+    Executing the repository's statement on a real cursor would double the CPU time of a read. A real cursor is
+    therefore opened only when a listener uses it.
+    """
+
+    _cursor: Any = None
+    _result: PGresult | None = None
+    _rows: list[Row] | None = None
+    _offered: tuple[str, Any] | None = None
+    """The SQL and parameters that `do_execute` listeners may execute themselves."""
+
+    def __init__(self, connection: sqlalchemy.Connection, statement: Statement, send: Send) -> None:
+        self._connection = connection
+        self._statement = statement
+        self._send = send
+
+    def execute_statement(self, sql: str, parameters: Any, listeners: list[Listener], context: object) -> list[Row]:
+        """Execute the repository's statement, unless a `do_execute` listener does, and return its rows."""
+        self._offered = sql, parameters
+        for listener in listeners:
+            if listener(self, sql, parameters, context):
+                break
+        else:
+            self.execute(sql, parameters)
+        self._offered = None
+        if self._rows is None:
+            raise ConfigurationError(
+                "a do_execute listener returned True without executing the repository's statement; call "
+                "cursor.execute(statement, parameters), or return None"
+            )
+        return self._rows
+
+    def execute(self, sql: Any, parameters: Any = None, **options: Any) -> ListenerCursor:
+        if self._offered is not None and any(map(operator.is_, self._offered, (sql, parameters))):
+            self._rows, self._result = self._send(self._statement.with_sql(sql.encode()), parameters)
+        else:
+            self._result = None
+            self._real().execute(sql, parameters, **options)
+        return self
+
+    @property
+    def rowcount(self) -> Any:
+        if self._result is None:
+            return self._real().rowcount
+        return -1 if self._result.command_tuples is None else self._result.command_tuples
+
+    @property
+    def statusmessage(self) -> Any:
+        return self._real().statusmessage if self._result is None else (self._result.command_status or b"").decode()
+
+    @property
+    def description(self) -> Any:
+        result = self._result
+        if result is None:
+            return self._real().description
+        return [_Column((result.fname(n) or b"").decode(), result.ftype(n)) for n in range(result.nfields)] or None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real(), name)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._real())
+
+    def _real(self) -> Any:
+        if self._cursor is None:
+            self._cursor = self._connection.connection.cursor()
+        return self._cursor
+
+
+class _Result(IteratorResult[Any]):
+    """The result that is passed to `after_execute` listeners."""
+
+    is_insert = False
+
+    def __init__(self, context: Any, rows: list[Row]) -> None:
+        names: list[str] = [column[0] for column in context.cursor.description or ()]
+        super().__init__(SimpleResultMetaData(names), iter(rows))
+        self.context = context
+        self.rowcount = context.cursor.rowcount
+        self.returns_rows = bool(names)
+
+
+class _Failure(ExceptionContext):
+    """The exception context that is passed to `handle_error` listeners."""
+
+    chained_exception: BaseException | None = None
+    sqlalchemy_exception: Any = None
+    is_disconnect = False
+    is_pre_ping = False
+    invalidate_pool_on_disconnect = True
+
+    def __init__(
+        self, engine: sqlalchemy.Engine, error: BaseException, context: Any, statement: str | None, parameters: Any
+    ) -> None:
+        self.engine = engine
+        self.dialect = engine.dialect
+        self.original_exception = error
+        self.execution_context = context
+        self.cursor = None if context is None else context.cursor
+        self.connection = connection = None if context is None else context.root_connection
+        self.statement = statement
+        self.parameters = parameters
+        if isinstance(error, psycopg.Error):
+            self.is_disconnect = connection is not None and (connection.invalidated or connection.connection.closed)
+            self.sqlalchemy_exception = DBAPIError.instance(
+                statement,
+                parameters,
+                error,
+                psycopg.Error,
+                hide_parameters=True,
+                connection_invalidated=self.is_disconnect,
+                dialect=engine.dialect,
+            )
+
+    def emit(self) -> None:
+        """Call the listeners, and raise the exception that they return, if any."""
+        for listener in self.dialect.dispatch.handle_error:
+            self.chained_exception = listener(self) or self.chained_exception
+        if self.chained_exception is not None:
+            raise self.chained_exception from self.original_exception

@@ -1,0 +1,81 @@
+"""Find the shard and the worker of a receiver or a node, without asking the server for each name.
+
+The map is only used to group and sort rows. Citus routes every row, or the worker checks it, so an outdated map cannot
+misplace one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from mesh_storage._citus.text_hash import hash_text
+from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage.models.column_types import NAME_LENGTH
+
+_HAS_COMPOSITE_KEY = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = {table} AND indisprimary"
+IS_DISTRIBUTED = Statement(_HAS_COMPOSITE_KEY.format(table="'mesh_messages'::regclass"))
+"""Selects whether message ids are unique only per receiver, which is the case in a distributed database."""
+IS_DISTRIBUTED_IF_DEPLOYED = _HAS_COMPOSITE_KEY.format(table="to_regclass('mesh_messages')")
+"""The SQL of `IS_DISTRIBUTED`, but it returns no row instead of failing if the table does not exist yet."""
+FEATURES = Statement(
+    """
+    SELECT to_regclass('pg_catalog.pg_dist_shard') IS NOT NULL, bool_and(
+        has_function_privilege(CAST(to_regproc('mesh_' || name) AS oid), 'EXECUTE') IS TRUE
+    ), has_function_privilege(CAST(to_regproc('mesh_delivery_numbers') AS oid), 'EXECUTE') IS TRUE FROM unnest(ARRAY[
+        'worker_write_states', 'worker_send', 'worker_claim', 'worker_ack', 'worker_poll',
+        'delivery_numbers', 'limit_lock_waits'
+    ]) AS name
+    """
+)
+"""Selects whether Citus is installed, and whether the role may call the worker functions and draw numbers."""
+SHARDS = Statement(
+    """
+    SELECT logicalrelid = CAST('mesh_node_state' AS regclass), CAST(shardminvalue AS integer), shardid, min(groupid)
+    FROM pg_catalog.pg_dist_shard JOIN pg_catalog.pg_dist_placement USING (shardid)
+    WHERE logicalrelid IN (CAST('mesh_messages' AS regclass), CAST('mesh_node_state' AS regclass))
+    AND shardminvalue IS NOT NULL GROUP BY 1, 2, 3 ORDER BY 2
+    """
+)
+
+
+class Shard(NamedTuple):
+    """One shard. A multi-row INSERT visits shards in the order of their ids."""
+
+    id: int
+    worker: int
+    """The worker's `groupid` in `pg_dist_node`. The coordinator has the number 0."""
+
+
+class Placement:
+    """The shards of one group of colocated tables. A table that is not distributed yet counts as one shard."""
+
+    def __init__(self, rows: list[Row]) -> None:
+        self._starts: list[int] = [start for start, _, _ in rows[1:]]
+        self.shards = [Shard(shard_id, worker) for _, shard_id, worker in rows] or [Shard(0, 0)]
+        self.workers = frozenset(shard.worker for shard in self.shards)
+
+    def find(self, name: str) -> Shard:
+        """Return the shard that stores the rows of a name."""
+        # A longer name is rejected later, and must not fill the cache of hashes.
+        return self.shards[bisect_right(self._starts, hash_text(name[:NAME_LENGTH]))]
+
+    def group(self, names: Iterable[str]) -> dict[int, list[str]]:
+        """Return the names by worker."""
+        groups: dict[int, list[str]] = {}
+        for name in names:
+            groups.setdefault(self.find(name).worker, []).append(name)
+        return groups
+
+
+class ShardMap:
+    """The shards of a distributed database at one time."""
+
+    def __init__(self, rows: list[Row], *, has_functions: bool, has_numbers: bool) -> None:
+        self.receivers = Placement([tuple(shard) for is_of_nodes, *shard in rows if not is_of_nodes])
+        """The placement of messages, deliveries and ordering groups."""
+        self.nodes = Placement([tuple(shard) for is_of_nodes, *shard in rows if is_of_nodes])
+        """The placement of node states."""
+        self.has_functions = has_functions
+        self.has_numbers = has_numbers

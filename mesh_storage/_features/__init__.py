@@ -1,0 +1,1 @@
+"""The types and SQL that the sync and async APIs share, with one package for each feature."""

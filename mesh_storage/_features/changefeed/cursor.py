@@ -1,0 +1,226 @@
+"""Change feed cursors, which record a watcher's position in the history of one database.
+
+A cursor consists of a PostgreSQL snapshot (see "Transaction ID and Snapshot Information", section 9.27 of the
+PostgreSQL manual) and values that identify the database and its timeline.
+
+After a crash, the server reuses transaction ids that it had not yet written to disk. An example is the id of a
+transaction that rolled back just before the crash. A cursor therefore covers only transaction ids up to the latest id
+that is known to be on disk.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from mesh_storage._features.changefeed.types import WATCHABLE
+from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
+
+BEGINNING = "0"
+"""The cursor that precedes all changes. Passing it is equivalent to passing None."""
+
+_CURSOR = re.compile(r"([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})\.([0-9A-F]{8})\.(\d{1,20}:\d{1,20}:[\d,]*)")
+_MAX_LENGTH = 2**18
+"""The maximum length of a cursor string. A cursor that lists 10,000 running transactions needs only about half of this
+limit."""
+_FIRST_XID = 3
+_XID_LIMIT = 2**63
+_XIDS = 2**32
+"""The number of distinct 32-bit transaction ids. A multiple of this number is never a valid transaction id."""
+
+
+class Cursor(NamedTuple):
+    """A position in the history of one database."""
+
+    epoch: str
+    timeline: str
+    """The WAL timeline. After a failover, the same transaction id may refer to a different transaction."""
+    xmin: int
+    xmax: int
+    running: tuple[int, ...]
+    ahead: tuple[int, int] | None = None
+    """A pending `xmax` and the WAL position (LSN) that it depends on. The next cursor may use the pending `xmax` once
+    the WAL has been flushed up to that LSN. This field is not included in the cursor string."""
+
+    @property
+    def snapshot(self) -> str:
+        """The snapshot in the text format of `pg_snapshot`."""
+        return f"{self.xmin}:{self.xmax}:{','.join(map(str, self.running))}"
+
+    def __str__(self) -> str:
+        return f"{self.epoch}.{self.timeline}.{self.snapshot}"
+
+
+def decode(field: str, cursor: object) -> Cursor | None:
+    """Parse a cursor string. Return None for the position that precedes all changes."""
+    if cursor is None or cursor == BEGINNING:
+        return None
+    is_text = isinstance(cursor, str) and len(cursor) <= _MAX_LENGTH and cursor.isascii()
+    match = _CURSOR.fullmatch(str(cursor)) if is_text else None
+    decoded = _read(*match.groups()) if match else None
+    if decoded is None or str(decoded) != cursor or not _is_snapshot(decoded):
+        raise InvalidInputError(f"{field} must be None, a Batch.cursor or the result of changes.cursor()", field=field)
+    return decoded
+
+
+def _is_snapshot(cursor: Cursor) -> bool:
+    """Return whether the cursor's snapshot is valid, using the same checks as PostgreSQL."""
+    if not 0 < cursor.xmin <= cursor.xmax < _XID_LIMIT or not cursor.xmin % _XIDS or not cursor.xmax % _XIDS:
+        return False
+    running = cursor.running
+    return not running or (
+        list(running) == sorted(set(running)) and running[0] >= cursor.xmin and running[-1] < cursor.xmax
+    )
+
+
+def _read(epoch: str, timeline: str, snapshot: str) -> Cursor:
+    xmin, xmax, running = snapshot.split(":")
+    return Cursor(epoch, timeline, int(xmin), int(xmax), tuple(int(xid) for xid in running.split(",") if xid))
+
+
+def cursor_of(row: Row, since: Cursor | None = None) -> Cursor:
+    """Build a cursor from a `CURSOR` result row, and check that it can follow the cursor `since`.
+
+    Raises:
+        CompactedError: The changes after `since` are no longer retained, or `since` belongs to a different database
+            history.
+        ConfigurationError: The server is a standby.
+    """
+    answer = CursorRow(*row)
+    if answer.timeline is None:
+        raise ConfigurationError(
+            "a standby does not know which transactions are running: watch the primary, "
+            "with target_session_attrs=read-write in the URL if it names several hosts"
+        )
+    now = _read(answer.epoch, answer.timeline, answer.snapshot)
+    if since is not None and (
+        (since.epoch, since.timeline) != (now.epoch, now.timeline)
+        or since.xmin < answer.compacted
+        or since.xmax > now.xmax
+    ):
+        raise CompactedError
+    running = set(now.running)
+    if answer.own_xid is not None:
+        # A PostgreSQL snapshot does not list the current transaction as running, so add that transaction to the list.
+        # Otherwise, a watcher that resumes from this cursor would miss any writes that the transaction makes later.
+        running.add(answer.own_xid)
+    xmax = min(now.xmax, _on_disk(answer, now, since))
+    return now._replace(
+        xmin=min(now.xmin, xmax),
+        xmax=xmax,
+        running=tuple(sorted(xid for xid in running if xid < xmax)),
+        ahead=(now.xmax, answer.inserted),
+    )
+
+
+def _on_disk(answer: CursorRow, now: Cursor, since: Cursor | None) -> int:
+    """Return a safe upper bound (`xmax`) for the transaction ids of a new cursor.
+
+    The bound is above every transaction id that the cursor must cover. No id below the bound can be reused after a
+    crash. The latest visible change is known to be on disk, because a transaction becomes visible only after its commit
+    is flushed (unless it commits asynchronously).
+    """
+    if answer.flushed >= answer.inserted:
+        return now.xmax
+    known = [_FIRST_XID, answer.compacted]
+    if answer.latest is not None:
+        known.append(answer.latest + 1)
+    if since is not None:
+        known.append(since.xmax)
+        if since.ahead is not None:
+            xmax, inserted = since.ahead
+            if answer.flushed >= inserted:
+                known.append(xmax)
+    return max(known)
+
+
+class CursorRow(NamedTuple):
+    """The result row from which `cursor_of` builds a cursor."""
+
+    epoch: str
+    timeline: str | None
+    compacted: int
+    snapshot: str
+    own_xid: int | None
+    written: bool
+    inserted: int
+    flushed: int
+    latest: int | None
+
+
+def select_cursor(latest: str, asked: Iterable[str] = ()) -> str:
+    """Return the SQL that selects a `CursorRow`. `latest` is the SQL for the transaction id of the latest change.
+
+    The `written` column reports whether the current transaction has logged a change to a library table or to a table in
+    `asked`. Changes to node states count only if `asked` includes them. A heartbeat from a lost node is logged, but is
+    irrelevant to watchers of other tables.
+    """
+    names = ", ".join(f"'{name}'" for name in sorted({*WATCHABLE} - {"node_states"} | {*asked}))
+    return f"""
+        SELECT CAST(CAST(md5(concat(epoch, {DATABASE})) AS uuid) AS text) AS epoch,
+            CASE WHEN NOT pg_is_in_recovery() THEN substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8)
+            END AS timeline,
+            coalesce(compacted, 0) AS compacted,
+            CAST(pg_current_snapshot() AS text) AS snapshot,
+            {as_number("pg_current_xact_id_if_assigned()")} AS own,
+            EXISTS (
+                SELECT FROM mesh_changes
+                WHERE xid = {as_number("pg_current_xact_id_if_assigned()")} AND aggregate IN ({names})
+            ) AS written,
+            CASE WHEN NOT pg_is_in_recovery() THEN {_lsn("insert")} END AS inserted,
+            CASE WHEN NOT pg_is_in_recovery() THEN {_lsn("flush")} END AS flushed,
+            {latest} AS latest
+        FROM (SELECT) AS always LEFT JOIN mesh_changes_epoch ON true
+    """
+
+
+# The epoch alone cannot identify a database, because a copy of the database has the same epoch. The copy assigns its
+# own transaction IDs, so a cursor from the original is not valid there.
+DATABASE = """
+    (SELECT system_identifier FROM pg_control_system()), '/',
+    (SELECT oid FROM pg_database WHERE datname = current_database())
+"""
+"""The SQL expressions that together identify a database uniquely."""
+
+
+def select_unseen(columns: str, snapshot: str, wanted: str, *, order: str = "", limit: str = "") -> str:
+    """Return the SQL that selects the change log rows that are visible now but were not visible in `snapshot`.
+
+    Two kinds of transactions can have written such rows. Transactions that started after the snapshot are found by a
+    range scan of the index on `xid`. Transactions that were running when the snapshot was taken are looked up
+    individually in the same index. Transactions that are still running are not looked up, because they may have written
+    many rows.
+    """
+    return f"""
+        (SELECT {columns} FROM mesh_changes
+            WHERE xid >= {as_number(f"pg_snapshot_xmax({snapshot})")} AND {_XID_ASSIGNED} AND {wanted} {order} {limit})
+        UNION ALL
+        SELECT finished.* FROM pg_snapshot_xip({snapshot}) AS running (xid), LATERAL (
+            SELECT {columns} FROM mesh_changes WHERE xid = {as_number("running.xid")} AND {wanted} {order} {limit}
+        ) AS finished WHERE pg_visible_in_snapshot(running.xid, pg_current_snapshot()) {limit}
+    """
+
+
+def as_number(xid: str) -> str:
+    return f"CAST(CAST({xid} AS text) AS bigint)"
+
+
+def _lsn(kind: str) -> str:
+    return f"CAST(pg_wal_lsn_diff(pg_current_wal_{kind}_lsn(), '0/0') AS bigint)"
+
+
+_XID_ASSIGNED = f"xid < {as_number('pg_snapshot_xmax(pg_current_snapshot())')}"
+"""A SQL condition that excludes change log rows with transaction ids that this server has not assigned yet. Such rows
+were copied from another database."""
+LATEST = f"(SELECT xid FROM mesh_changes WHERE {_XID_ASSIGNED} ORDER BY xid DESC LIMIT 1)"
+# Search only the changes that are older than every running transaction. A running transaction may have added many
+# invisible entries at the end of the index, and skipping them would be slow.
+LATEST_READ = f"""greatest(
+    (SELECT max(xid) FROM log),
+    (SELECT xid FROM mesh_changes WHERE xid < {as_number("pg_snapshot_xmin(pg_current_snapshot())")}
+        ORDER BY xid DESC LIMIT 1)
+)"""
+CURSOR = Statement(select_cursor(LATEST))
+"""Returns the row from which `cursor_of` builds a cursor."""

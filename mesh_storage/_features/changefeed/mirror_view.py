@@ -1,0 +1,88 @@
+"""Read-only views of a mirror's objects, backed by a consistent snapshot that is replaced as a whole."""
+
+from abc import abstractmethod
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from mesh_storage._features.changefeed.types import name_of
+from mesh_storage._util.pickle_compat import FORMER_PACKAGE, pickled_in
+
+
+# The class has no public import path, so pickles refer to it by its former module name.
+@pickled_in(f"{FORMER_PACKAGE}.mirrored")
+class Snapshot(dict[str, Any]):
+    """A read-only dict of a mirror's contents at one point in time, which can be shared and pickled."""
+
+    # List the read methods explicitly, for tools that omit members inherited from a built-in base class.
+    if not TYPE_CHECKING:
+        get = dict.get
+        items = dict.items
+        values = dict.values
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Snapshot, (dict(self),)
+
+    def __missing__(self, key: object) -> Any:
+        if not isinstance(key, type):
+            raise KeyError(key)
+        # In a mirror of several tables, `mirror[Model]` returns the entries of that model's table.
+        return self[name_of(key)]
+
+    def take(self, key: str, entry: object) -> None:
+        """Apply a change in place. Call this method only before the snapshot is shared with readers."""
+        if entry is None:
+            super().pop(key, None)
+        else:
+            super().__setitem__(key, entry)
+
+
+def _reject_change(_snapshot: Snapshot, *_: object, **__: object) -> NoReturn:
+    raise TypeError("a mirror's contents cannot be changed; change a copy, such as dict(mirror.items())")
+
+
+for _name in ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "setdefault", "update"):
+    setattr(Snapshot, _name, _reject_change)
+
+
+class Mirrored(Mapping[str, Any]):
+    """A mapping whose contents are replaced atomically, so that each call or iteration sees one consistent snapshot."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.snapshot().__reduce__()  # Pickling a mirror produces its current snapshot.
+
+    @abstractmethod
+    def snapshot(self) -> Snapshot:
+        """Return an immutable snapshot of the current contents. Use it when several lookups must be consistent."""
+
+    def __getitem__(self, key: str) -> Any:
+        return self.snapshot()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        return len(self.snapshot())
+
+    def keys(self) -> KeysView[str]:
+        """Return the keys of the current snapshot."""
+        return self.snapshot().keys()
+
+    def values(self) -> ValuesView[Any]:
+        """Return the objects in the current snapshot."""
+        return self.snapshot().values()
+
+    def items(self) -> ItemsView[str, Any]:
+        """Return the (key, object) pairs of the current snapshot."""
+        return self.snapshot().items()
+
+
+class MirroredAggregate(Mirrored):
+    """A view of one table in a mirror of several tables."""
+
+    def __init__(self, mirror: Mirrored, name: str) -> None:
+        self._mirror = mirror
+        self._name = name
+
+    def snapshot(self) -> Snapshot:
+        entries: Snapshot = self._mirror.snapshot()[self._name]
+        return entries

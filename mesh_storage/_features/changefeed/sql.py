@@ -1,0 +1,262 @@
+"""SQL statements that read the changes after a cursor from the change log.
+
+A batch consists of the changes that are visible to the statement's snapshot but not to the cursor's snapshot. As a
+result, no change is lost or repeated, and a long-running transaction does not delay the changes of other transactions.
+The triggers in `schema/triggers/` write the change log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import cache
+from operator import itemgetter
+from typing import Any
+
+from mesh_storage._features.changefeed.cursor import (
+    LATEST,
+    LATEST_READ,
+    Cursor,
+    CursorRow,
+    cursor_of,
+    select_cursor,
+    select_unseen,
+)
+from mesh_storage._features.changefeed.library_tables import Watched, library_table
+from mesh_storage._features.changefeed.log_format import REPOSITORIES
+from mesh_storage._features.changefeed.types import WATCHABLE, Change, Entry, Watchable, name_of
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.statement import Plan, Row, Statement
+from mesh_storage.errors import CompactedError, InvalidInputError
+
+LARGEST_WHOLE = 1000
+"""The maximum number of changes in a batch that is read in one piece."""
+PART_SIZE = 250
+"""The number of changes in each part of a larger batch.
+
+Small parts are cheaper, because most of their objects are freed before Python's garbage collector examines them a
+second time. Parts of 1,000 changes use about 50% more CPU.
+"""
+_get_table = itemgetter(0)
+_get_change = itemgetter(0, 1, 2)
+
+
+class ChangeQuery:
+    """The SQL statements that read the changes of a set of watched tables."""
+
+    def __init__(self, watched: tuple[Watched, ...]) -> None:
+        self._watched = watched
+        self._columns: list[slice] = []
+        """The range of each watched table's columns within a result row. The first three columns of the row are the
+        table name, the key and the version."""
+        end = 3
+        for table in watched:
+            self._columns.append(slice(end, end + len(table.columns)))
+            end += len(table.columns)
+        self._names = {table.logged: table.name for table in watched}
+        self._lost = {table.lost for table in watched if table.lost}
+        # Application models are read in text format, as their repositories read them.
+        self._binary = all(table.model is None for table in watched)
+        self._first_whole = self._statement(self._with_cursor(self._tables(limited=True), _ALL, LATEST))
+        self._next_whole = self._statement(self._with_cursor(self._log(limited=True), _LAST, LATEST_READ))
+        self._first_streamed = self._statement(self._select_unlimited(self._tables(limited=False), _ALL))
+        self._next_streamed = self._statement(self._select_unlimited(self._log(limited=False), _LAST))
+
+    def select_whole(self, *, is_first: bool) -> Statement:
+        """Return the query for a batch and its cursor. With `limit` or more changes, it selects only the cursor.
+
+        The first batch contains all existing rows.
+        """
+        return self._first_whole if is_first else self._next_whole
+
+    def select_streamed(self, *, is_first: bool) -> Statement:
+        """Return the query for a batch of any size, without its cursor."""
+        return self._first_streamed if is_first else self._next_streamed
+
+    def read(self, rows: Sequence[Row], since: Cursor | None) -> tuple[Cursor, int | None, list[Row]]:
+        """Parse the result of `select_whole`, and return the cursor, the change count and the change rows.
+
+        If an application table's columns have changed since they were looked up, the count is None and the other values
+        must be ignored.
+
+        Raises:
+            CompactedError: The changes after `since` are not available (see `cursor_of` and `check`).
+            ConfigurationError: The server is a standby.
+            InvalidInputError: The current transaction has changed a watchable table, and might still roll back.
+        """
+        end = len(CursorRow._fields)
+        cursor = rows[0][:end]
+        _, number, first = rows[0][end : end + 3]
+        now = cursor_of(cursor, since)
+        if CursorRow(*cursor).written:
+            raise InvalidInputError(
+                "since() must come before any writes in the same unit of work, because a batch cannot include "
+                "uncommitted changes",
+                field="cursor",
+            )
+        changed = [] if first is None else [row[end + 2 :] for row in rows]
+        self.check(changed)
+        return now, number, changed
+
+    def is_secured(self, rows: Sequence[Row]) -> bool:
+        """Return whether row-level security may have hidden rows from `select_whole`."""
+        is_secured, *_ = rows[0][len(CursorRow._fields) :]
+        return bool(is_secured)
+
+    def check(self, rows: Sequence[Row]) -> None:
+        """Raise `CompactedError` if an application table was truncated or its change logging was reconfigured."""
+        if self._lost and not self._lost.isdisjoint(map(_get_table, rows)):
+            raise CompactedError
+
+    def changes(self, rows: Sequence[Row]) -> list[Change]:
+        entries: list[Entry | None] = [None] * len(rows)
+        for watched, columns in zip(self._watched, self._columns, strict=True):
+            # If the changed row no longer exists, the query returns NULL in the first column of that row's table.
+            present = [
+                n for n, row in enumerate(rows) if _get_table(row) == watched.logged and row[columns.start] is not None
+            ]
+            loaded = watched.load([rows[n][columns] for n in present], binary=self._binary)
+            for n, entry in zip(present, loaded, strict=True):
+                entries[n] = entry
+        changed = zip(map(_get_change, rows), entries, strict=True)
+        return [Change(self._names[table], key, version, entry) for (table, key, version), entry in changed]
+
+    def _statement(self, sql: str) -> Statement:
+        statement = Statement(sql)
+        statement.binary = self._binary
+        has_application_table = any(table.is_as_known for table in self._watched)
+        statement.plan = Plan.FREE if has_application_table else Plan.FORCED
+        return statement
+
+    def _with_cursor(self, log: str, changed: str, latest: str) -> str:
+        """Return the SQL that selects a batch and its cursor. An empty batch is cheap, however large the tables are.
+
+        The statement is planned only once, because the CTE `given` hides the parameter values from the planner.
+        """
+        return f"""
+            WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), given AS MATERIALIZED ({_GIVEN}),
+            log AS MATERIALIZED ({log}), moment AS MATERIALIZED ({select_cursor(latest, [*self._names, *self._lost])})
+            SELECT moment.*, {self._is_secured()}, {self._number()}, batch.* FROM moment LEFT JOIN LATERAL (
+                {self._batch(changed)}
+                WHERE coalesce((SELECT count(*) FROM log) < (SELECT most FROM given), true) OFFSET 0
+            ) AS batch ON true ORDER BY batch.number
+        """
+
+    def _select_unlimited(self, log: str, changed: str) -> str:
+        """Return the SQL that selects a batch of any size.
+
+        The server sorts only the change numbers and keys, so it can start sending rows early.
+        """
+        return f"""
+            WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), log AS NOT MATERIALIZED ({log})
+            {self._batch(changed)} ORDER BY changed.number
+        """
+
+    def _is_secured(self) -> str:
+        """Return SQL for whether a policy applies to a library table. Application tables reject such a reader."""
+        tables = [WATCHABLE[watched.name].table.name for watched in self._watched if not watched.is_as_known]
+        conditions = [f"row_security_active(CAST('{table}' AS regclass))" for table in tables]
+        return f"(SELECT {' OR '.join(conditions) or 'false'})"
+
+    def _number(self) -> str:
+        """Return SQL for the number of logged changes, which is NULL if the columns of any table have changed."""
+        known = " AND ".join(table.is_as_known for table in self._watched if table.is_as_known)
+        return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"
+
+    def _batch(self, changed: str) -> str:
+        """Return the SQL that looks up each change's row by key.
+
+        OFFSET 0 stops the planner from flattening the subqueries into joins.
+        """
+        versions = [table.version for table in self._watched if table.version]
+        version = f"coalesce({', '.join([*versions, 'changed.number'])}) AS version"
+        readable = [column for table in self._watched for column in table.readable]
+        lists = ", ".join(["changed.aggregate, changed.key", version, *readable, "changed.number"])
+        entries = " ".join(map(_entry, self._watched))
+        return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"
+
+    def _log(self, *, limited: bool) -> str:
+        """Return the SQL that selects the changes logged after a snapshot."""
+        snapshot, start, stop, limit = _LIMITED if limited else _UNLIMITED
+        wanted = (
+            f'aggregate IN ({_quote_names(self._names)}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
+        )
+        if self._lost:
+            wanted = f"({wanted} OR aggregate IN ({_quote_names(self._lost)}))"
+        order = "ORDER BY xid, number" if limited else ""
+        return select_unseen("xid, aggregate, key, number", snapshot, wanted, order=order, limit=limit)
+
+    def _tables(self, *, limited: bool) -> str:
+        """Return the SQL that selects all existing rows in the same format as change log rows."""
+        _, start, stop, limit = _LIMITED if limited else _UNLIMITED
+        present = " UNION ALL ".join(
+            f"""
+            SELECT '{table.logged}' AS aggregate, CAST({table.key} AS text) AS key, {table.version or "1"} AS number
+            FROM {table.table}
+            WHERE {table.key} COLLATE "C" >= {start} AND {table.key} COLLATE "C" < {stop} AND {table.live}
+            """
+            for table in self._watched
+        )
+        return f"{present} {limit}"
+
+
+_GIVEN = """
+    SELECT CAST(:snapshot AS pg_snapshot) AS snapshot, CAST(:start AS text) AS start, CAST(:stop AS text) AS stop,
+        CAST(:limit AS bigint) AS most
+"""
+# List `key` first in GROUP BY to make sorting cheaper. Most rows have different keys, so the table names rarely need to
+# be compared.
+_LAST = "SELECT aggregate, key, max(number) AS number FROM log GROUP BY key, aggregate"
+_ALL = "SELECT aggregate, key, number FROM log"
+# These are the SQL fragments for the snapshot, the key range and the limit. A query with a limit wraps each parameter
+# in a subquery, so that the planner cannot see the value. A query without a limit uses the parameters directly.
+_LIMITED = (
+    "(SELECT snapshot FROM given)",
+    "(SELECT start FROM given)",
+    "(SELECT stop FROM given)",
+    "LIMIT (SELECT most FROM given)",
+)
+_UNLIMITED = ("CAST(:snapshot AS pg_snapshot)", ":start", ":stop", "")
+
+
+def _quote_names(names: Iterable[str]) -> str:
+    return ", ".join(f"'{name}'" for name in names)
+
+
+def _entry(watched: Watched) -> str:
+    return f"""
+        LEFT JOIN LATERAL (
+            SELECT {", ".join(watched.columns)} FROM {watched.table}
+            WHERE changed.aggregate = '{watched.logged}' AND {watched.has_key} AND {watched.live} OFFSET 0
+        ) AS {watched.alias} ON true
+    """
+
+
+@cache
+def query_of(*watched: Watched) -> ChangeQuery:
+    """Return the statements for the given tables. The result is cached, because connections prepare the statements."""
+    return ChangeQuery(watched)
+
+
+_UNWATCHED = {*REPOSITORIES} - WATCHABLE.keys()
+
+
+def split_names(aggregates: Iterable[Watchable]) -> tuple[list[Watched], dict[str, Any]]:
+    """Split `aggregates` into library tables and a dict that maps application table names to their model or None."""
+    requested: list[Any] = validation.many("aggregates", aggregates)
+    named = [(name_of(source), source if isinstance(source, type) else None) for source in requested]
+    unknown = [name for name, _ in named if not isinstance(name, str) or not name or name in _UNWATCHED]
+    if unknown or not requested:
+        names = ", ".join(WATCHABLE)
+        raise InvalidInputError(
+            f"aggregates must be one or more of {names} and application tables; not {unknown}", field="aggregates"
+        )
+    models: dict[str, Any] = dict(named)
+    if len(models) < len(set(named)):
+        raise InvalidInputError(
+            "aggregates must not name a table in two ways; use a separate watch for each", field="aggregates"
+        )
+    subclasses = {
+        name: model for name, aggregate in WATCHABLE.items() if (model := models.get(name)) is not aggregate.model
+    }
+    app_tables = {validation.text("aggregates", name): model for name, model in models.items() if name not in WATCHABLE}
+    return [library_table(name, subclasses.get(name)) for name in WATCHABLE if name in models], app_tables

@@ -1,0 +1,279 @@
+"""Validate, encode and decode column values of any supported type.
+
+Strings, integers, booleans and bytes are sent unchanged. All other values are sent as text and cast by the server. A
+batch of rows can therefore be sent as one array per column, even if the values are arrays, ranges or types that psycopg
+does not support.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from functools import cache
+from itertools import starmap
+from typing import Any
+from uuid import UUID
+
+import psycopg
+import sqlalchemy as sa
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.types.json import Json, Jsonb
+from sqlalchemy.dialects import postgresql as pg
+from sqlalchemy.types import TypeEngine
+
+from mesh_storage._adapters.sqlalchemy import dialect
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.sql_aliases import internal
+from mesh_storage._postgres.types import jsonb
+from mesh_storage._postgres.types.value_size import check_nested_size
+from mesh_storage.errors import InvalidInputError
+
+_SENT_UNCHANGED: dict[type[TypeEngine[Any]], TypeEngine[Any]] = {
+    sa.String: sa.Text(),
+    sa.Integer: sa.BigInteger(),
+    sa.Boolean: sa.Boolean(),
+    sa.LargeBinary: sa.LargeBinary(),
+}
+_NUMBERS = (int, float, Decimal)
+_CLASSES: dict[type[TypeEngine[Any]], tuple[type, ...]] = {
+    sa.Numeric: _NUMBERS,
+    sa.Float: _NUMBERS,
+    sa.ARRAY: (list, tuple),
+    sa.Uuid: (UUID, str),
+    sa.DateTime: (datetime,),
+    sa.Date: (date,),
+    sa.Time: (time,),
+    pg.INTERVAL: (timedelta,),
+}
+"""The Python classes that each column type accepts, for types whose values are sent as text.
+
+The server's casts alone would accept too many kinds of values.
+"""
+_EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+_SERVER_WORDS = {
+    "varchar": "character",
+    "char": "character",
+    "float": "double",
+    "inet": "network",
+    "cidr": "network",
+    "macaddr": "mac",
+    "money": "cash",
+    "bit": "varbit",
+    "tsvector": "tsvector_parser",
+}
+"""Maps an SQL type name to the word that identifies the type in a server error.
+
+The word appears either in the error message or in the name of the PostgreSQL source file that raised the error.
+"""
+NUMBER = internal("number")
+"""The name of the row number column in the result of `numbered_rows`."""
+
+
+class ColumnCodec:
+    """Validates and encodes the values of one column."""
+
+    def __init__(self, field: str, column: sa.Column[Any], ours: validation.Check | None = None) -> None:
+        """Create a codec. `field` is the name used in errors, and `ours` is the validator for a library column."""
+        self._column = column
+        kind = column.type
+        self.field = field
+        self._kind = kind.dialect_impl(dialect())
+        self._stored = stored_type(kind)
+        plain = None if isinstance(self._stored, (sa.Enum, pg.CITEXT)) else _of(self._stored, _SENT_UNCHANGED)
+        # Let the server infer the type of an enum parameter, as a Session does. A migration may have created the column
+        # as varchar.
+        self._is_inferred = isinstance(self._stored, sa.Enum) and self._stored.native_enum
+        self.sent_as: TypeEngine[Any] = plain or (sa.types.NullType() if self._is_inferred else sa.Text())
+        self._cast = None if plain or self._is_inferred else _without_length(kind)
+        self.is_sent_unchanged = plain is not None and self._kind is self._stored
+        """Whether values are only validated and need no conversion."""
+        self.is_decorated = isinstance(self._kind, sa.TypeDecorator)
+        self.is_cast = not plain
+        """Whether values are sent as text, which the server may reject when it casts them."""
+        self._is_collection = isinstance(self._stored, (sa.ARRAY, pg.HSTORE))
+        check = self._check_of_type() if ours is None else ours.one
+        self._check = _without_padding(check) if isinstance(kind, (sa.CHAR, sa.NCHAR)) else check
+        self._process = self._kind.bind_processor(dialect()) if ours is None else None
+        self._classes = _of(self._kind, _CLASSES) if self._check == self._check_other else None
+        self._transformer = Transformer()
+        self.send: Callable[[Any], Any] = self._check if self.is_sent_unchanged else self._send
+        """Returns the value to send, or raises `InvalidInputError` with the field name if the value is invalid."""
+
+    def received(self, sent: sa.ColumnElement[Any]) -> sa.ColumnElement[Any]:
+        """Return an SQL expression that casts a bound parameter to the column's type, if a cast is needed."""
+        return sent if self._cast is None else sa.cast(sent, self._cast)
+
+    def array(self, name: str, values: list[Any] | None = None) -> sa.ColumnElement[Any]:
+        """Return the SQL expression for an array parameter that holds this column's values for many rows."""
+        kind: TypeEngine[Any] = self.sent_as if self._is_inferred else sa.ARRAY(self.sent_as)
+        parameter = sa.bindparam(name, values, type_=kind, required=values is None)
+        if not self._is_inferred:
+            return parameter
+        column = sa.column(self._column.name, self.sent_as)
+        table = self._column.table
+        no_rows = sa.select(column).select_from(sa.table(table.name, schema=table.schema)).where(sa.false())
+        return sa.func.coalesce(parameter, sa.func.array(no_rows.scalar_subquery()))
+
+    def canonical(self, sent: Any) -> Any:
+        """Normalize an encoded value, so that equal keys such as `1.5` and `1.50` have the same representation."""
+        kind = self._stored
+        if not isinstance(sent, str):
+            return sent
+        if isinstance(kind, (sa.Numeric, sa.Float)):
+            with suppress(ArithmeticError):  # The server will reject a string that is not a number.
+                return str(Decimal(sent).normalize(_EXACT) or 0)
+        # Case folding of non-ASCII letters depends on the server's locale.
+        if isinstance(kind, pg.CITEXT) and sent.isascii():
+            return sent.lower()
+        return sent
+
+    @property
+    def type_name(self) -> str:
+        """The column's SQL type name."""
+        return self._kind.compile(dialect())
+
+    @property
+    def type_words(self) -> set[str]:
+        """The words that identify the column's type in server errors."""
+        words = set(re.findall(r"[a-z_]\w*", self.type_name.lower()))
+        ranges = {"rangetypes", "multirangetypes"} if any(word.endswith("range") for word in words) else set[str]()
+        return words | ranges | {_SERVER_WORDS[word] for word in words & _SERVER_WORDS.keys()}
+
+    def _send(self, attribute: Any) -> Any:
+        try:
+            if self._is_collection:
+                check_nested_size([attribute], self.field)
+            if not isinstance(attribute, self._classes or object):
+                raise TypeError  # noqa: TRY301 - handled like a conversion error
+            value = attribute if self._process is None else self._process(attribute)
+            value = None if value is None else self._check(value)
+            if value is None or self._cast is None or type(value) is str:
+                return value
+            if type(value) is Decimal:
+                return str(value)
+            return bytes(self._transformer.get_dumper(value, PyFormat.TEXT).dump(value) or b"").decode()
+        except InvalidInputError:
+            raise
+        except (TypeError, ValueError, LookupError, ArithmeticError, AttributeError, psycopg.Error) as error:
+            if attribute is None:
+                raise validation.wrong_type(self.field, None, f"a value of type {self.type_name}") from error
+            message = f"{self.field} cannot store this {type(attribute).__name__}: the column type is {self.type_name}"
+            raise InvalidInputError(message, field=self.field) from error
+
+    def _check_of_type(self) -> Callable[[Any], Any]:
+        field = self.field
+        kind = self._stored
+        if isinstance(kind, sa.Integer):
+            bits = 63 if isinstance(kind, sa.BigInteger) else 15 if isinstance(kind, sa.SmallInteger) else 31
+            return validation.integer_check(field, -(2**bits), 2**bits - 1).one
+        if isinstance(kind, sa.Enum) or not (_of(kind, _SENT_UNCHANGED) or getattr(kind, "timezone", False)):
+            return self._check_other
+        return self._check_other if isinstance(kind, sa.Time) else validation.of_column(field, sa.Column(kind)).one
+
+    def _check_other(self, value: Any) -> Any:
+        """Reject values that the server would truncate or round, or that could not be read back."""
+        kind = self._stored
+        scale = getattr(self._stored, "scale", None)
+        if isinstance(value, (Json, Jsonb)):
+            return jsonb.dumps(value.obj, self.field)
+        validation.numeric_size(self.field, value)
+        if isinstance(kind, sa.Uuid):
+            return str(UUID(str(value))) if kind.native_uuid else value
+        if isinstance(kind, sa.Enum) and value not in kind.enums:
+            reason = f"must be one of {', '.join(kind.enums)}"
+        elif isinstance(kind, sa.Date) and isinstance(value, datetime):
+            reason = "must be a date without a time"
+        elif isinstance(value, (datetime, time)) and bool(value.tzinfo) != getattr(kind, "timezone", False):
+            reason = f"must have {'no' if value.tzinfo else 'a'} time zone"
+        elif isinstance(value, (float, Decimal)) and Decimal(value).is_nan():
+            reason = "must not be NaN"
+        elif scale is not None and (
+            excess := _excess_digits(Decimal(str(value)), getattr(kind, "precision", None), scale)
+        ):
+            reason = excess
+        else:
+            return sendable(self.field, value)
+        raise InvalidInputError(f"{self.field} {reason}", field=self.field)
+
+
+def _without_padding(check: Callable[[Any], str]) -> Callable[[Any], Any]:
+    """Wrap a validator to strip trailing spaces, as the server does when it compares a CHAR column with text."""
+    return lambda value: check(value).rstrip(" ")
+
+
+def _excess_digits(number: Decimal, precision: int | None, scale: int) -> str | None:
+    """Return the reason why `NUMERIC(precision, scale)` cannot store a number exactly, or None if it can."""
+    if not number.is_finite():
+        return "must be finite"
+    if number and -int(number.normalize(_EXACT).as_tuple().exponent) > scale:
+        return f"must have at most {scale} decimal places"
+    if number and precision is not None and number.adjusted() >= precision - scale:
+        return f"must have at most {precision - scale} digits before the decimal point"
+    return None
+
+
+@cache
+def is_sql(kind: type) -> bool:
+    """Return whether instances of a class are SQL expressions."""
+    return hasattr(kind, "__clause_element__") or issubclass(kind, sa.ClauseElement)
+
+
+def sendable(field: str, value: Any) -> Any:
+    """Validate a value and convert str and int enum members to plain values, since psycopg would send their names."""
+    if isinstance(value, str):
+        return validation.text(field, value, empty=True)
+    if isinstance(value, list):
+        return [sendable(field, item) for item in validation.many(field, value)]  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    validation.numeric_size(field, value)
+    return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
+
+
+def reader(kind: TypeEngine[Any]) -> Callable[[Any], Any] | None:
+    """Return the function that converts psycopg's result to the attribute value, or None if none is needed."""
+    stored = stored_type(kind)
+    is_float = isinstance(stored_type(stored.item_type) if isinstance(stored, sa.ARRAY) else stored, sa.Float)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+    # `result_processor` requires a type OID, but only numeric types use it. For all other types, any OID will do.
+    oid = psycopg.adapters.types["float8" if is_float else "numeric"].oid
+    return kind.dialect_impl(dialect()).result_processor(dialect(), oid)
+
+
+def stored_type(kind: TypeEngine[Any]) -> TypeEngine[Any]:
+    """Return the underlying column type, after resolving variants, type decorators and domains."""
+    kind = kind.dialect_impl(dialect())
+    while isinstance(kind, sa.TypeDecorator):
+        kind = kind.impl_instance
+    return stored_type(kind.data_type) if isinstance(kind, pg.DOMAIN) else kind
+
+
+def _without_length(kind: TypeEngine[Any]) -> TypeEngine[Any]:
+    """Return the type to cast a value to, without any length limit.
+
+    A cast to a type with a length limit would silently truncate a value that the column should reject.
+    """
+    stored = stored_type(kind)
+    if isinstance(stored, sa.ARRAY):
+        item = stored_type(stored.item_type)  # pyright: ignore[reportUnknownMemberType, reportUnknownArgumentType]
+        if isinstance(item, pg.BIT):
+            return sa.ARRAY(pg.BIT(varying=True))
+        is_limited = isinstance(item, sa.CHAR) or (isinstance(item, sa.String) and item.length)
+        return sa.ARRAY(sa.Text) if is_limited and not isinstance(item, sa.Enum) else kind
+    return pg.BIT(varying=True) if isinstance(stored, pg.BIT) else kind
+
+
+def _of(kind: TypeEngine[Any], by_type: dict[type[TypeEngine[Any]], Any]) -> Any:
+    return next((by_type[base] for base in type(kind).__mro__ if base in by_type), None)
+
+
+def numbered_rows(columns: Mapping[str, ColumnCodec], flags: Iterable[str] = ()) -> sa.TableValuedAlias:
+    """Return a table expression that unnests one array parameter per column, plus an array of row numbers.
+
+    The SQL text is the same for any number of rows.
+    """
+    plain: dict[str, TypeEngine[Any]] = {NUMBER: sa.Integer(), **dict.fromkeys(flags, sa.Boolean())}
+    arrays = [sa.bindparam(name, type_=sa.ARRAY(kind)) for name, kind in plain.items()]
+    kinds = plain | {name: values.sent_as for name, values in columns.items()}
+    rows = sa.func.unnest(*arrays, *(values.array(name) for name, values in columns.items()))
+    return rows.table_valued(*starmap(sa.Column, kinds.items()), name=internal("input")).render_derived()

@@ -1,0 +1,218 @@
+"""Determine where each column's value comes from on a write: the object, a Python default or the database."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
+from typing import Any, TypeAlias, cast
+
+import sqlalchemy as sa
+
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.inspection import LIBRARY_OBJECTS, is_labels
+
+Names: TypeAlias = tuple[str, ...]
+
+
+def takes_context(default: Any) -> bool:
+    """Return whether a column's default function takes SQLAlchemy's execution context as an argument.
+
+    A default function without arguments is recognized by the wrapper that SQLAlchemy puts around it.
+    """
+    if default is None or not default.is_callable:
+        return False
+    return getattr(getattr(default.arg, "__code__", None), "co_filename", None) != inspect.getfile(sa.ColumnDefault)
+
+
+class ColumnDefaults:
+    """The insert or update defaults of a model's attributes, split into Python defaults and SQL defaults."""
+
+    def __init__(self, defaults: Mapping[str, Any]) -> None:
+        self.in_python: dict[str, Callable[[None], Any]] = {}
+        self.in_sql: dict[str, Any] = {}
+        for name, default in defaults.items():
+            if default is None or takes_context(default) or (default.is_sequence and default.optional):
+                continue
+            if default.is_sequence or default.is_clause_element:
+                self.in_sql[name] = default.next_value() if default.is_sequence else default.arg
+            else:
+                self.in_python[name] = default.arg if default.is_callable else _always(default.arg)
+
+
+class Columns:
+    """A model's attributes, grouped by where their values come from."""
+
+    def __init__(self, model: ModelInfo[Any]) -> None:
+        self._model = model
+        mapper = model.mapper
+        columns = model.columns
+        if not isinstance(mapper.local_table, (sa.Table, sa.Join)):
+            raise InvalidInputError(
+                f"{model.name} is mapped to a query and has no table to write to; use the repository of a subclass",
+                field="model",
+            )
+
+        def named(test: Callable[[sa.Column[Any]], object]) -> set[str]:
+            return {name for name, column in columns.items() if test(column)}
+
+        self.ours = named(LIBRARY_OBJECTS.__contains__)
+        self.defaults = ColumnDefaults({name: column.default for name, column in columns.items()})
+        self.renewed = ColumnDefaults({name: column.onupdate for name, column in columns.items()})
+        fixed = named(
+            lambda column: column.computed is not None or column.system or (column.identity and column.identity.always)
+        )
+        self.version = next(iter(named({mapper.version_id_col}.__contains__)), None)
+        if self.version is not None and (mapper.version_id_generator or self.version in self.ours):
+            fixed.add(self.version)
+            # Increment the version in SQL instead of in Python. The new version then always differs from the version in
+            # the database.
+            if model.counts_versions:
+                self.defaults.in_python[self.version] = _always(1)
+                self.renewed.in_sql[self.version] = columns[self.version] + sa.literal_column("1")
+        self.fixed = fixed
+        """The attributes that the caller cannot set."""
+        self.decorated = {name for name, values in model.values.items() if values.is_decorated}
+        self.writable = columns.keys() - fixed
+        self.json_nulls = named(lambda column: column.type.should_evaluate_none)
+        """The attributes for which None is stored as a value, such as JSON null, instead of SQL NULL."""
+        optional = named(lambda column: column.nullable or is_labels(column))
+        self.required = self.ours & self.writable - optional - self.defaults.in_python.keys()
+        self.overwritten = {
+            *fixed,
+            *self.renewed.in_sql,
+            *self.renewed.in_python,
+            *named(lambda column: column.server_onupdate),
+        }
+        """The attributes that are set automatically on every write, regardless of the object's value."""
+        self.kept = {*model.keys, *model.unlisted, *self.ours & {"created"}}
+        """The attributes that are written when a row is inserted, but that `update` and `put` do not overwrite."""
+        self.kept_if_unset = self.ours & named(lambda column: column.info.get("kept_if_unset"))
+        """The attributes that `update` leaves alone if the object has no value for them."""
+        self.kept_if_none = self.ours & named(lambda column: column.info.get("kept_if_none"))
+        self.differing = [(name, other) for name in self.ours if (other := columns[name].info.get("differs_from"))]
+        """The pairs of attributes whose values must not be equal."""
+        by_server = named(
+            lambda column: column.server_default is not None or column is model.table.autoincrement_column
+        )
+        self.generated = {*fixed, *by_server, *self.defaults.in_sql} - self.defaults.in_python.keys()
+        """The attributes that the database generates for a new row if no value is given."""
+        self.constant_names = (self.writable & named(_has_constant)) - self.decorated
+        """The attributes whose default is a constant, so that the default does not have to be sent for each row."""
+        self._server_defaults = {
+            name: sa.cast(_as_sql(column.server_default.arg), column.type)
+            for name, column in columns.items()
+            if name in self.ours and isinstance(column.server_default, sa.DefaultClause) and column.default is None
+        }
+        self.counted = self.generated - self._server_defaults.keys() - fixed
+        """The attributes whose default values are known only to the server.
+
+        A multi-row INSERT must supply such an attribute either for all rows or for no rows.
+        """
+        self.filled_in = (columns.keys() - {*model.keys}) & named(
+            lambda column: any(
+                source is not None
+                for source in (column.default, column.server_default, column.onupdate, column.server_onupdate)
+            )
+        )
+        """The attributes that get a value from SQLAlchemy or from the database."""
+        self.null_if_missing = (self.writable - self.ours - self.json_nulls - {*model.keys}) & named(
+            lambda column: column.default is None and column.server_default is None
+        )
+        """The attributes for which a Session sends None if a new object has no value."""
+
+    @cached_property
+    def constants(self) -> dict[str, Any]:
+        """The SQL expressions for the defaults in `constant_names`.
+
+        Raises:
+            InvalidInputError: A default does not match its column's type.
+        """
+        return {name: _constant(self._model, name) for name in self.constant_names}
+
+    @cached_property
+    def fallbacks(self) -> dict[str, Any]:
+        """The SQL expressions for the default values that the library knows.
+
+        A multi-row INSERT uses these expressions when only some of the rows supply a value for a column.
+        """
+        return self.constants | self._server_defaults
+
+    def is_deferred(self, names: Names) -> bool:
+        """Return whether the model declares an INITIALLY DEFERRED unique constraint on these attributes."""
+        columns = {self._model.columns[name] for name in names}
+        constraints = (
+            constraint for table in self._model.mapper.tables for constraint in getattr(table, "constraints", ())
+        )
+        return any(
+            _is_unique(constraint)
+            and columns.issuperset(constraint.columns)
+            and (constraint.initially or "").upper() == "DEFERRED"
+            for constraint in constraints
+        )
+
+    def names_of(self, attributes: Iterable[Any]) -> list[str]:
+        """Return the attribute names, with an empty string for each item that is not an attribute of the model."""
+        model = self._model.model
+        mapped = self._model.mapper.attrs
+        named = (getattr(model, item) if isinstance(item, str) and item in mapped else item for item in attributes)
+        return [
+            str(getattr(item, "key", "")) if issubclass(model, getattr(item, "class_", type)) else "" for item in named
+        ]
+
+    def unique(self, by: Iterable[Any] | None) -> tuple[Names, bool]:
+        """Return the attribute names of the unique key `by`, and whether the key is NULLS NOT DISTINCT.
+
+        Raises:
+            InvalidInputError: The attributes in `by` do not form a unique key of the model.
+        """
+        model = self._model
+        if by is None:
+            return model.keys, False
+        names = self.names_of(attribute_list(by))
+        columns = {model.columns.get(name) for name in names}
+        tables: list[Any] = [table for table in model.mapper.tables if isinstance(table, sa.Table)]
+        declared = [constraint for table in tables for constraint in (*table.constraints, *table.indexes)]
+        mapped = {column for name in names if name in model.columns for column in model.mapper.attrs[name].columns}
+        keys = [
+            constraint for constraint in declared if _is_unique(constraint) and mapped.issuperset(constraint.columns)
+        ]
+        if None in columns or not keys:
+            raise InvalidInputError(
+                f"by must be attributes of {model.name} that are declared to be unique together", field="by"
+            )
+        nulls_count = any(key.dialect_kwargs.get("postgresql_nulls_not_distinct") for key in keys)
+        return tuple(dict.fromkeys(names)), nulls_count
+
+
+def attribute_list(by: Any) -> list[Any]:
+    """Return the `by` argument of `put` as a list. A single attribute or name is accepted too."""
+    return validation.many("by", [by] if isinstance(by, str) or hasattr(by, "__clause_element__") else by)
+
+
+def _as_sql(default: Any) -> Any:
+    return sa.literal(default, sa.Text) if isinstance(default, str) else default
+
+
+def _has_constant(column: sa.Column[Any]) -> bool:
+    return column.default is not None and column.default.is_scalar
+
+
+def _constant(model: ModelInfo[Any], name: str) -> Any:
+    values = model.values[name]
+    default = cast("Any", model.columns[name].default)
+    return values.received(sa.literal(values.send(default.arg), values.sent_as))
+
+
+def _always(value: object) -> Callable[[None], Any]:
+    return lambda _: value
+
+
+def _is_unique(declared: Any) -> bool:
+    """Return whether a constraint or index is unique, is not partial, and covers only plain columns."""
+    if isinstance(declared, sa.Index):
+        is_plain = all(isinstance(expression, sa.Column) for expression in declared.expressions)
+        return declared.unique and is_plain and declared.dialect_kwargs.get("postgresql_where") is None
+    return isinstance(declared, (sa.UniqueConstraint, sa.PrimaryKeyConstraint)) and len(declared.columns) > 0

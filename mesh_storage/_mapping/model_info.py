@@ -1,0 +1,507 @@
+"""Metadata for a mapped class: its columns, primary key, fast-path statements and row loading."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache, cached_property, partial
+from typing import Any, Generic, Literal, TypeAlias, TypeVar, cast
+from uuid import UUID
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import CITEXT
+from sqlalchemy.orm import Mapper
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.sql import operators, visitors
+
+from mesh_storage._adapters.sqlalchemy import MANAGER, STATE, events_of
+from mesh_storage._mapping import mutation_tracking, validation
+from mesh_storage._mapping.column_codecs import ColumnCodec, reader, stored_type
+from mesh_storage._mapping.criteria_cache import Bound, Expressions, Query, Rows, cached
+from mesh_storage._mapping.fast_path.allowlist_types import has_fast_type
+from mesh_storage._mapping.labels import decode_labels, encode_labels
+from mesh_storage._mapping.row_loader import Loader
+from mesh_storage._mapping.session_path.equal_children import protect_equal_children
+from mesh_storage._mapping.sql_aliases import internal
+from mesh_storage._postgres.index_access import seek_key
+from mesh_storage._postgres.statement import IDENTITIES, IdentitiesOf, Identity, Plan, Row, Statement
+from mesh_storage.errors import ConfigurationError, InvalidInputError, NotFoundError
+from mesh_storage.models.base import Base, Entity
+from mesh_storage.models.inspection import (
+    LIBRARY_OBJECTS,
+    REGISTRIES,
+    deferred_names,
+    forget_mappings,
+    is_labels,
+    public_name,
+    unlisted,
+)
+from mesh_storage.models.name_collisions import check_declared
+from mesh_storage.models.object_rollback import UndoLog
+
+M = TypeVar("M")
+_FIRST_KEY = internal("key", 0)
+
+
+ForUpdate: TypeAlias = bool | Literal["skip_locked"]
+"""Whether a read locks its rows until the transaction ends. `"skip_locked"` also skips rows that are already locked."""
+
+
+class ModelInfo(Generic[M]):
+    """Metadata and fast-path statements for a mapped class. The fast path supports only single-table classes."""
+
+    def __init__(self, model: type[M], mapper: Mapper[Any]) -> None:
+        self.model = model
+        self.name = model.__name__
+        self.mapper = mapper
+        mapper.registry.configure(cascade=True)
+        REGISTRIES.add(mapper.registry)
+        protect_equal_children(mapper)
+        self.table: Any = mapper.local_table if mapper.local_table in mapper.tables else mapper.tables[0]
+        self.has_one_table = mapper.persist_selectable is self.table and isinstance(self.table, sa.Table)
+        self.can_lock = isinstance(mapper.selectable, (sa.Table, sa.Join))
+        """False if the class is selected from a subquery, such as the UNION used for concrete inheritance."""
+        mapped: dict[str, Any] = {attribute.key: attribute.columns[0] for attribute in mapper.column_attrs}
+        self.columns: dict[str, sa.Column[Any]] = {
+            name: column
+            for name, column in mapped.items()
+            if any(table.c.contains_column(column) for table in (mapper.persist_selectable, *mapper.tables))
+        }
+        """The model's table columns, keyed by attribute name."""
+        self.computed = {name: column for name, column in mapped.items() if name not in self.columns}
+        """The SQL expressions of the model's `column_property` attributes."""
+        self._read = self.columns | self.computed
+        self.has_only_columns = frozenset((*self._read, STATE)).issuperset
+        """Tests whether an object's `__dict__` has nothing but columns, and therefore no loaded relationship."""
+        self.has_eager_state = not issubclass(model, Base)
+        """Whether the fast path gives each object an instance state at once."""
+        self.unlisted = deferred_names(cast("Any", model))
+        self.keys = tuple(mapper.get_property_by_column(column).key for column in mapper.primary_key)
+        self.ties: list[sa.Column[Any]] = [self.columns[name] for name in self.keys]
+        """The primary key columns, which break ties in a sort order."""
+        self.values = {
+            name: _values(f"{self.name}.{public_name(name)}", column) for name, column in self.columns.items()
+        }
+        self.checked_columns = {name for name, column in self.columns.items() if has_fast_type(column.type)}
+        """The attributes whose values the library can validate."""
+        self._keys = [_values(f"{self.name}.{name}", self.columns[name], is_key=True) for name in self.keys]
+        self.documents = [
+            name
+            for name, column in self.columns.items()
+            if mutation_tracking.is_mutable_type(stored_type(column.type)) and not is_labels(column)
+        ]
+        """The attributes whose values can be mutated in place, such as JSON and arrays. Labels track themselves."""
+        self.python_defaults = {name for name, column in self.columns.items() if _has_python_default(column)}
+        generator = mapper.version_id_generator if mapper.version_id_col is not None else None
+        self.counts_versions = getattr(generator, "__module__", "").startswith("sqlalchemy.")
+        """Whether the model has a version column that uses SQLAlchemy's default integer counter."""
+        # Application columns are read in text format. A column's actual type may differ from the type that the model
+        # declares, and psycopg may be unable to decode the actual type in binary format.
+        self.is_binary = not self.documents and LIBRARY_OBJECTS.issuperset(self._read.values())
+        self.is_library_table = all(column in LIBRARY_OBJECTS for column in self.ties) and not self.computed
+        """Whether the model reads only a library table, whose indexes are known, without SQL of the application."""
+        self.selected: Rows = sa.select(*self._read.values()).select_from(mapper.persist_selectable)
+        """A Core SELECT of all the model's rows."""
+        self.entities: Rows = sa.select(cast("Any", model))
+        """An ORM SELECT of all the model's objects, for use with a Session."""
+        tables = frozenset(table.name for descendant in mapper.self_and_descendants for table in descendant.tables)
+        self.read_footprint = _footprint(tables, writes=False)
+        self.write_footprint = _footprint(tables, writes=True)
+        """Placeholder statements that describe a read or a write through a Session, and name the tables involved."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the class still has this mapper, which `registry.dispose()` and `clear_mappers()` remove."""
+        return self.mapper.class_manager is self.model.__dict__.get(MANAGER)
+
+    @cached_property
+    def _readers(self) -> list[tuple[int, Callable[[Any], Any]]]:
+        if self.is_binary:
+            return [(number, decode_labels) for number, column in enumerate(self._read.values()) if is_labels(column)]
+        readers = [reader(column.type) for column in self._read.values()]
+        return [(number, read) for number, read in enumerate(readers) if read is not None]
+
+    @cached_property
+    def key_attributes(self) -> list[Any]:
+        """The primary key as ORM expressions, which a Session adapts to a polymorphic query."""
+        return [getattr(self.model, name).__clause_element__() for name in self.keys]
+
+    def lock(self, for_update: ForUpdate) -> dict[str, Any] | None:
+        """Return the arguments of `with_for_update`, or None if no lock is needed or possible."""
+        if not for_update or not self.can_lock:
+            return None
+        return {"of": self.mapper.primary_key[0], "skip_locked": for_update == "skip_locked"}
+
+    def locked(self, rows: Rows, for_update: ForUpdate) -> Rows:
+        lock = self.lock(for_update)
+        return rows if lock is None else rows.with_for_update(**lock)
+
+    def reading(self, rows: Rows, form: Any, for_update: ForUpdate, *, plan: Plan = Plan.FORCED) -> Query:
+        """Compile a SELECT, with a row lock if `for_update` is set."""
+        if not for_update:
+            return self.query(rows, form, plan=plan)
+        return self.query(self.locked(rows, for_update), form, writes=True, returned=_no_identities, plan=plan)
+
+    def writing(
+        self, statement: sa.Update | sa.Delete, form: Any = None, *, returns_keys: bool, plan: Plan = Plan.FORCED
+    ) -> Query:
+        """Compile an UPDATE or DELETE, which returns the affected primary keys if `returns_keys` is true."""
+        if returns_keys:
+            return self.query(
+                statement.returning(*self.ties), form, writes=True, returned=self._identities_of_keys, plan=plan
+            )
+        return self.query(statement, form, writes=True, plan=plan)
+
+    def query(
+        self,
+        element: Any,
+        form: Any = None,
+        *,
+        writes: bool = False,
+        of_arrays: bool = False,
+        plan: Plan = Plan.FORCED,
+        returned: IdentitiesOf | None = None,
+    ) -> Query:
+        """Compile a statement on the model's table.
+
+        `returned` is a function that extracts the primary keys from the rows that a write returns.
+        """
+        return Query(
+            element,
+            self.table.name,
+            form,
+            binary=self.is_binary,
+            writes=writes,
+            of_arrays=of_arrays,
+            plan=plan if self.is_library_table else Plan.FREE,
+            returned=returned,
+        )
+
+    def identities(self, rows: Sequence[Row]) -> list[Identity]:
+        """Return the primary key of each row. The rows must start with the model's `columns`."""
+        positions = [list(self.columns).index(name) for name in self.keys]
+        return self._identities_of_keys([tuple(row[position] for position in positions) for row in rows])
+
+    def _identities_of_keys(self, keys: Sequence[Row]) -> list[Identity]:
+        readers = [None if self.is_binary else reader(column.type) for column in self.ties]
+        return [tuple(read(value) if read else value for read, value in zip(readers, key, strict=True)) for key in keys]
+
+    def key(self, key: Sequence[Any]) -> dict[str, Any]:
+        """Validate a primary key and return it as statement parameters.
+
+        Raises:
+            InvalidInputError: The key has the wrong number of values, or a value is invalid for its column.
+        """
+        if len(key) != len(self.keys):
+            raise InvalidInputError(f"the key of {self.name} is ({', '.join(self.keys)})", field="key")
+        if self._has_plain_key:
+            return {_FIRST_KEY: self._keys[0].send(key[0]), IDENTITIES: ((key[0],),)}
+        # The fast path cannot bind a primary key of this type, so the call will use a Session.
+        if not self.checked_columns.issuperset(self.keys):
+            return {}
+        sent = {internal("key", number): codec.send(key[number]) for number, codec in enumerate(self._keys)}
+        identity = tuple(map(_as_in_identity_map, (column.type for column in self.ties), sent.values()))
+        return sent | {IDENTITIES: None if None in identity else (identity,)}
+
+    def whole_key(self, key: Any, more: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return a primary key as a tuple. A composite key may be passed as separate arguments or as one tuple."""
+        if not more and len(self.keys) > 1 and isinstance(key, tuple):
+            return cast("tuple[object, ...]", key)
+        return (key, *more)
+
+    def key_of(self, entity: M) -> tuple[Any, ...]:
+        """Return the primary key of an object's row, even if the object is expired.
+
+        Raises:
+            InvalidInputError: The object has no primary key yet.
+        """
+        key = instance_state(entity).identity or tuple(map(vars(entity).get, self.keys))
+        if any(value is None for value in key):
+            raise InvalidInputError(
+                f"this {self.name} has no {' and '.join(self.keys)}; pass a stored object or its key", field="key"
+            )
+        return key
+
+    def describe_key(self, key: Sequence[Any]) -> str:
+        """Describe a primary key for an error message.
+
+        The key of an application model is hidden unless it consists of integers, because the key could be a secret such
+        as a token.
+        """
+        if self._may_show(key):
+            return repr(key[0] if len(key) == 1 else tuple(key))
+        return f"with this {' and '.join(self.keys)}"
+
+    def not_found(self, key: Sequence[Any]) -> NotFoundError:
+        message = None if self._may_show(key) else f"there is no {self.name} {self.describe_key(key)}"
+        return NotFoundError(self.name, key[0] if len(key) == 1 else tuple(key), message=message)
+
+    def no_match(self, criteria: Sequence[Any]) -> NotFoundError:
+        """Return the error for criteria that match no row. The message names the attributes, but no SQL or values."""
+        used = {element for criterion in Expressions(criteria).criteria for element in visitors.iterate(criterion)}
+        names = ", ".join(f"{self.name}.{public_name(name)}" for name, column in self._read.items() if column in used)
+        return NotFoundError(
+            self.name, names, message=f"no {self.name} matches the criteria{f' on {names}' if names else ''}"
+        )
+
+    def _may_show(self, key: Sequence[Any]) -> bool:
+        return LIBRARY_OBJECTS.issuperset(self.ties) or all(isinstance(part, int) for part in key)
+
+    @cached_property
+    def _has_plain_key(self) -> bool:
+        return len(self.ties) == 1 and self.keys[0] in self.checked_columns and _has_canonical_form(self.ties[0].type)
+
+    @cached_property
+    def has_key(self) -> sa.ColumnElement[bool]:
+        """The WHERE condition that matches the primary key parameters returned by `key`."""
+        sent = [
+            codec.received(sa.bindparam(internal("key", n), type_=codec.sent_as)) for n, codec in enumerate(self._keys)
+        ]
+        return sa.and_(*(self.columns[name] == value for name, value in zip(self.keys, sent, strict=True)))
+
+    @cached_property
+    def find(self) -> Query:
+        """The query that selects a row by primary key."""
+        return self.query(self.selected.where(self.has_key), plan=Plan.ONE_ROW)
+
+    def find_locked(self, for_update: ForUpdate) -> Query:
+        """Return the query that selects and locks a row by primary key."""
+        return cached(
+            (self, "find", for_update),
+            lambda: self.reading(self.selected.where(self.has_key), None, for_update, plan=Plan.ONE_ROW),
+        )
+
+    @cached_property
+    def delete(self) -> Query:
+        """The statement that deletes a row by primary key."""
+        return self.writing(sa.delete(self.table).where(self.has_key), returns_keys=not self._has_plain_key)
+
+    def is_keyed(self, criteria: Sequence[Any], attribute: str | None = None) -> bool:
+        """Return whether SQL elements select all rows, or only compare the primary key or `attribute` with values.
+
+        Any other criteria are the application's SQL, for which only the planner can choose an index.
+        """
+        columns = {self.columns[attribute or self.keys[0]]}
+        return all(
+            criterion.__class__ is sa.BinaryExpression
+            and criterion.operator in (operators.eq, operators.in_op, operators.gt)
+            and criterion.right.__class__ is sa.BindParameter
+            and criterion.left in columns
+            for criterion in criteria
+        )
+
+    def matching(self, purpose: str, criteria: Sequence[Any]) -> Bound:
+        """Return a statement that counts, tests for, lists or deletes the rows that match the criteria.
+
+        `purpose` is `count`, `exists`, `keys`, `delete` or `delete_returning`.
+        """
+        expressions = Expressions(criteria)
+
+        def make() -> Query:
+            conditions = expressions.conditions(self.selected)
+            plan = Plan.FORCED if self.is_keyed(expressions.criteria) else Plan.FREE
+            if purpose.startswith("delete"):
+                delete = sa.delete(self.table).where(*conditions)
+                return self.writing(delete, expressions.form, returns_keys=purpose == "delete_returning", plan=plan)
+            rows = self.selected.where(*conditions)
+            if purpose == "keys":
+                return self.query(rows.with_only_columns(*self.mapper.primary_key), expressions.form, plan=plan)
+            if purpose == "exists":
+                return self.query(
+                    rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form, plan=plan
+                )
+            return self.query(rows.with_only_columns(sa.func.count()), expressions.form, plan=plan)
+
+        return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)
+
+    def has_any_key(self, keys: Sequence[Sequence[Any]]) -> Any:
+        """Return a criterion that matches any of the given primary keys, sent as one array per column if possible."""
+        attributes = self.key_attributes
+        if not self.checked_columns.issuperset(self.keys):
+            key = sa.tuple_(*attributes)  # Without its type, SQLAlchemy would guess the types from the values.
+            return key.in_(sa.bindparam(None, keys, type_=key.type, expanding=True))
+        columns = [
+            list(map(values.send, parts)) for values, parts in zip(self._keys, zip(*keys, strict=True), strict=True)
+        ]
+        if self._has_plain_key:
+            return attributes[0].in_(columns[0])
+        names = [internal("key", number) for number in range(len(columns))]
+        arrays = (values.array(name, sent) for values, name, sent in zip(self._keys, names, columns, strict=True))
+        given = sa.func.unnest(*arrays).table_valued(*names, name=internal("keys")).render_derived()
+        return sa.tuple_(*attributes).in_(sa.select(*map(ColumnCodec.received, self._keys, given.c)))
+
+    def canonical_key(self, key: Sequence[Any]) -> Identity:
+        """Normalize a primary key so that equivalent values, such as a UUID and its string form, compare equal."""
+        if self._has_plain_key or not self.checked_columns.issuperset(self.keys):
+            return tuple(key)
+        return tuple(values.canonical(values.send(value)) for values, value in zip(self._keys, key, strict=True))
+
+    def where_equal(self, rows: Rows, key: Mapping[Any, Any]) -> Rows:
+        """Filter by the values of columns. If they are a library table's composite key, admit only its index."""
+        for index in LIBRARY_OBJECTS.intersection(self.table.indexes):
+            if index.unique and len(key) > 1 and {*index.columns} == {*key}:
+                return seek_key(rows, {column: key[column] for column in index.columns})
+        return rows.where(*(column == value for column, value in key.items()))
+
+    def named(self, name: str, **others: str) -> Bound:
+        """Return the query that finds rows by name and, optionally, by the values of other attributes."""
+        values = {"name": validation.text("name", name, 255), **others}
+
+        def make() -> Query:
+            key = {self.columns[attribute]: sa.bindparam(attribute, type_=sa.Text) for attribute in values}
+            return self.query(self.where_equal(self.selected, key), plan=Plan.FORCED if others else Plan.ONE_ROW)
+
+        return cached((self, "named", *others), make).bound(values)
+
+    def read(self, rows: Sequence[Row]) -> Sequence[Row]:
+        """Convert raw column values to attribute values, for rows that start with the model's `columns`."""
+        if not self._readers or not rows:
+            return rows
+        columns = list(zip(*rows, strict=True))
+        for number, read in self._readers:
+            if number < len(columns):
+                columns[number] = tuple(map(read, columns[number]))
+        return list(zip(*columns, strict=True))
+
+    def load(self, rows: Sequence[Row]) -> Iterator[M]:
+        """Yield an object for each row.
+
+        Each row must either start with all expressions of the `selected` query, or contain only the model's `columns`.
+        """
+        if not rows:
+            return iter(())
+        values = rows if self.is_binary else self.read(rows)
+        entities = self._loader(min(len(rows[0]), len(self._read))).many_of_values(values)
+        return (
+            map(self._load_object, entities) if self.documents or self.computed or self._listens("load") else entities
+        )
+
+    def one(self, row: Row) -> M:
+        if self.is_binary or not (self._readers or self.documents or self.computed or self._listens("load")):
+            return self._loader(len(row)).of_values(row)
+        return next(self.load([row]))
+
+    def note_stored(self, entity: M, writes: UndoLog) -> None:
+        """Update an object's change tracking and computed attributes after the fast path has written it."""
+        if self.documents:
+            writes.before.append(self._note_documents(entity))
+        for name in self.computed:
+            vars(entity).pop(name, None)
+        self._expire_computed(entity)
+
+    def note_loaded(self, entity: M) -> Callable[[], Any] | None:
+        """Update change tracking after a Session has loaded or written an object.
+
+        Returns a function that undoes the update, or None if the model has no mutable values to track.
+        """
+        self.hide_unlisted(entity)
+        return self._note_documents(entity) if self.documents else None
+
+    def hide_unlisted(self, entity: M) -> None:
+        """Move hidden values, such as the join key hash, from `__dict__` to slots, to keep them out of pickles."""
+        values = vars(entity)
+        for name in self.unlisted & values.keys():
+            setattr(entity, unlisted(name), values.pop(name))
+
+    def _load_object(self, entity: M) -> M:
+        if self._listens("load"):
+            events_of(self.mapper.class_manager).load(instance_state(entity), None)
+        if self.documents:
+            self._note_documents(entity)
+        self._expire_computed(entity)
+        return entity
+
+    def _note_documents(self, entity: M) -> Callable[[], Any]:
+        return mutation_tracking.record_fingerprints(
+            entity, {name: mutation_tracking.fingerprint(vars(entity).get(name)) for name in self.documents}
+        )
+
+    def _expire_computed(self, entity: M) -> None:
+        """Expire `column_property` attributes that were not loaded, so that they do not silently read as None."""
+        if self.computed and next(iter(self.computed)) not in vars(entity):
+            instance_state(entity).expired_attributes.update(self.computed)
+
+    def _listens(self, event: str) -> bool:
+        """Return whether the model has listeners for an event.
+
+        Repositories read a model with load listeners through a Session. Watches and mirrors still load the model's
+        objects directly, so the listeners must be called here.
+        """
+        return not self.is_binary and bool(getattr(events_of(self.mapper.class_manager), event))
+
+    @cache  # noqa: B019 - models are never freed
+    def _loader(self, width: int) -> Loader[M]:
+        return Loader(self.model, tuple(self._read)[:width])
+
+
+def _footprint(tables: frozenset[str], *, writes: bool) -> Statement:
+    statement = Statement("")
+    statement.tables = tables
+    statement.writes = writes
+    statement.is_callers = True
+    return statement
+
+
+def _no_identities(_: Sequence[Row]) -> list[Identity]:
+    return []
+
+
+def _has_python_default(column: Any) -> bool:
+    default = getattr(column, "default", None)
+    return default is not None and (default.is_scalar or default.is_callable)
+
+
+def _has_canonical_form(kind: sa.types.TypeEngine[Any]) -> bool:
+    """Return whether Python equality and SQL equality always agree for values of a type."""
+    is_text = isinstance(kind, sa.String) and not isinstance(kind, (sa.Enum, sa.CHAR, CITEXT)) and not kind.collation
+    return is_text or isinstance(kind, sa.Integer)
+
+
+def _as_in_identity_map(kind: sa.types.TypeEngine[Any], sent: Any) -> Any:
+    """Convert a primary key value to the form that a session's identity map uses.
+
+    Returns None if only the server can normalize the value.
+    """
+    if isinstance(kind, sa.Uuid):
+        return UUID(sent) if kind.as_uuid else str(UUID(sent))
+    return sent if _has_canonical_form(kind) else None
+
+
+def _values(field: str, column: sa.Column[Any], *, is_key: bool = False) -> ColumnCodec:
+    if is_labels(column):
+        return ColumnCodec(field, column, validation.Check(partial(encode_labels, field)))
+    check = validation.of_key if is_key else validation.of_column
+    is_json = isinstance(column.type, sa.JSON)
+    return ColumnCodec(field, column, check(field, column) if column in LIBRARY_OBJECTS and not is_json else None)
+
+
+_MODELS: dict[object, ModelInfo[Any]] = {}
+
+
+def model_of(model: type[M]) -> ModelInfo[M]:
+    """Return the cached `ModelInfo` for a mapped class.
+
+    Raises:
+        InvalidInputError: `model` is not a mapped class.
+        ConfigurationError: The model has its own table with the name of a library table, or is a library model that
+            has been unmapped.
+    """
+    anything: Any = model
+    known = _MODELS.get(model) if isinstance(anything, type) else None
+    if known is not None:
+        if known.is_current:
+            return known
+        if issubclass(model, Entity):
+            raise ConfigurationError(
+                f"{known.name} is no longer mapped, because clear_mappers() also unmaps the library's models; call "
+                "dispose() on your own registry instead"
+            )
+        _MODELS.pop(model, None)
+        forget_mappings()
+    if not isinstance(anything, type):
+        raise InvalidInputError(f"model must be a mapped class, not a {type(anything).__name__}", field="model")
+    mapper: Any = sa.inspect(model, raiseerr=False)
+    if mapper is None or mapper.class_ is not model:
+        raise InvalidInputError(f"{model.__name__} is not mapped: it needs a table and a primary key", field="model")
+    for table in mapper.tables:
+        check_declared(table)
+    return _MODELS.setdefault(model, ModelInfo(model, mapper))

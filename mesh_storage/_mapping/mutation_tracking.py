@@ -1,0 +1,100 @@
+"""Detect in-place changes to JSON, array and hstore values, which SQLAlchemy does not track."""
+
+from __future__ import annotations
+
+import marshal
+import pickle
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from typing import Any, cast
+from weakref import ref
+
+from sqlalchemy import ARRAY, JSON
+from sqlalchemy.dialects.postgresql import HSTORE
+from sqlalchemy.types import TypeEngine
+
+from mesh_storage._postgres.types.value_size import check_nested_size
+from mesh_storage.errors import InvalidInputError
+
+_STORED: dict[int, tuple[ref[Any], Mapping[str, bytes]]] = {}
+"""Maps the `id()` of each object to the fingerprints of its mutable values, as of the last read or write."""
+
+
+def is_mutable_type(kind: TypeEngine[Any]) -> bool:
+    """Return whether values of a column type can be mutated in place."""
+    return isinstance(kind, (JSON, ARRAY, HSTORE))
+
+
+def record_fingerprints(entity: object, forms: Mapping[str, bytes]) -> Callable[[], object]:
+    """Record the fingerprints of an object's stored values.
+
+    Return a function that restores the previous fingerprints.
+    """
+    key = id(entity)
+    reference, before = _STORED.get(key) or (ref(entity, partial(_STORED.pop, key)), {})
+    _STORED[key] = reference, forms
+    return lambda: (alive := reference()) is not None and record_fingerprints(alive, before)
+
+
+def changed(entity: object, names: Sequence[str]) -> list[str]:
+    """Return the names of the attributes that may have been mutated in place.
+
+    If the object has no recorded fingerprints, as with a copy, every attribute that is not None counts as mutated.
+    """
+    values = vars(entity)
+    _, stored = _STORED.get(id(entity)) or (None, dict[str, bytes]())
+    return [name for name in names if values.get(name) is not None and differs(values[name], stored.get(name))]
+
+
+def differs(value: Any, stored: bytes | None) -> bool:
+    """Return whether a value differs from its stored fingerprint."""
+    try:
+        check_nested_size([value], "value")
+    except InvalidInputError:
+        # Another service may have stored this value, and merely reading it must not cause a write.
+        if stored is None or not _is_json_within(value, len(stored)):
+            return True
+    return fingerprint(value) != stored
+
+
+def fingerprint(value: Any) -> bytes:
+    """Serialize a value for change detection. Unlike `==`, the result distinguishes 1, 1.0 and True."""
+    with suppress(ValueError):  # `marshal` rejects values that contain non-built-in types.
+        return marshal.dumps(value, 2)  # The output of format version 2 does not depend on object identity.
+    try:
+        with suppress(pickle.PicklingError, TypeError, AttributeError):
+            return pickle.dumps(value)
+        return repr(value).encode(errors="surrogatepass")
+    except RecursionError:  # Python 3.12 and 3.13 parse deeper JSON than they can pickle.
+        return marshal.dumps(list(_flatten(value)), 2)
+
+
+def _is_json_within(value: object, size: int) -> bool:
+    """Return whether a value is plain JSON that could fit in `size` bytes. Stop early for a cyclic or huge value."""
+    for kind, content in _flatten(value):
+        size -= 1 + (len(content) if isinstance(content, str) else 0)
+        if size < 0 or kind not in {"dict", "list", "str", "int", "float", "bool", "NoneType"}:
+            return False
+    return True
+
+
+def _flatten(value: object) -> Iterator[tuple[str, object]]:
+    """Yield the type name of each part of a value, with a container's length or else the part, without recursion."""
+    stack: list[Iterator[object]] = [iter([value])]
+    while stack:
+        for part in stack[-1]:
+            if type(part) is dict:
+                members = cast("dict[object, object]", part)
+                yield "dict", len(members)
+                stack.append(chain(members, members.values()))
+                break
+            if type(part) is list:
+                items = cast("list[object]", part)
+                yield "list", len(items)
+                stack.append(iter(items))
+                break
+            yield type(part).__name__, part
+        else:
+            stack.pop()

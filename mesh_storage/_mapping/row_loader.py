@@ -1,0 +1,113 @@
+"""Fast creation of model objects from rows.
+
+The objects are *detached* in SQLAlchemy's terms: they stay readable, and `session.add` makes them persistent. They are
+created without ORM load events, and their `InstanceState` is created lazily (see models/base.py). Creating instance
+states eagerly would multiply CPU time by 2.2 for a page, 2.1 for a stream, 3.5 for storing 1,000 new messages, and 1.04
+for a single `get`.
+
+The loader code is generated for each model. Using `dict(zip(names, row))` instead would make a page take 1.3 times as
+long and a stream 1.4 times as long.
+
+This module can be removed if SQLAlchemy starts creating instance states lazily, or if it becomes acceptable for
+listings to take twice as long. A loop over `mapper.class_manager.new_instance()` would then be enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import itemgetter
+from typing import Any, Generic, TypeVar
+
+from sqlalchemy.dialects.postgresql import JSONB
+
+from mesh_storage._adapters.sqlalchemy import STATE
+from mesh_storage._mapping.labels import BINARY_EMPTY, decode_labels
+from mesh_storage._postgres.statement import Row
+from mesh_storage._postgres.types import jsonb
+from mesh_storage.models import Node
+from mesh_storage.models.base import Base
+from mesh_storage.models.inspection import LABELS, attribute_names, columns_of, deferred_names, key_names, unlisted
+
+M = TypeVar("M", bound=Base)
+T = TypeVar("T")
+
+# This template is compiled with `exec`, the same technique that `dataclasses` uses.
+_CODE = """
+def one(row):
+    {values}, = row
+    {decode}
+    {build}
+    return entity
+
+def of_values(row):
+    {values}, {others} = row
+    {build}
+    return entity
+
+def many_of_values(rows):
+    for {values}, {others} in rows:
+        {build}
+        yield entity
+
+def many(rows, *documents):
+    for {loop}:
+        {build}
+        yield entity
+"""
+
+
+class Loader(Generic[T]):
+    """Creates model objects from rows that contain all of the model's columns in table order."""
+
+    of_values: Callable[[Row], T]
+    """Creates a model object from a row whose JSON columns are already decoded."""
+    one: Callable[[Row], T]
+    """Creates a model object from a row, decoding its JSON columns."""
+
+    def __init__(self, model: Any, names: tuple[str, ...] = ()) -> None:
+        """Generate a loader for all columns of the model, or for rows that start with the attributes in `names`.
+
+        If `names` is given, the JSON values in the rows must already be decoded, except for node labels.
+        """
+        columns = () if names else columns_of(model)
+        names = names or attribute_names(model)
+        values = [f"_{number}" for number in range(len(names))]
+        self._json = [number for number, column in enumerate(columns) if isinstance(column.type, JSONB)]
+        loop = f"{', '.join(values)} in rows"
+        if self._json:
+            received = ", ".join("_" if number in self._json else value for number, value in enumerate(values))
+            loop = f"({received}), {', '.join(values[number] for number in self._json)} in zip(rows, *documents)"
+        deferred = deferred_names(model)
+        named = dict(zip(names, values, strict=True))
+        if not columns and LABELS in named and issubclass(model, Node):
+            named[LABELS] = f"{{}} if {named[LABELS]} == {BINARY_EMPTY!r} else decode_labels({named[LABELS]})"
+        listed = ", ".join(f"{name!r}: {value}" for name, value in named.items() if name not in deferred)
+        aside = "".join(f"; entity.{unlisted(name)} = {named[name]}" for name in deferred & named.keys())
+        build = f"entity = new(model); entity.__dict__ = {{{listed}}}{aside}"
+        if not issubclass(model, Base):  # Only the library's base class creates the instance state lazily.
+            key = "".join(f"{named[name]}, " for name in key_names(model))
+            build = (
+                f"entity = new_instance(); held = entity.__dict__; held.update({{{listed}}}); "
+                f"held[{STATE!r}].key = (identity_class, ({key}), None)"
+            )
+        code = _CODE.format(
+            values=", ".join(values),
+            others="" if columns else "*_",
+            loop=loop,
+            # Skip the jsonb version byte.
+            decode="; ".join(f"_{number} = loads(_{number}[1:])" for number in self._json),
+            build=build,
+        )
+        functions: dict[str, Any] = {"model": model, "new": model.__new__, "loads": jsonb.loads}
+        functions["decode_labels"] = decode_labels
+        functions["new_instance"] = model.__mapper__.class_manager.new_instance
+        functions["identity_class"] = model.__mapper__.identity_key_from_primary_key(())[0]
+        exec(code, functions)  # noqa: S102 - only attribute names are interpolated
+        self._many: Callable[..., Iterator[T]] = functions["many"]
+        self.one = functions["one"]
+        self.of_values = functions["of_values"]
+        self.many_of_values: Callable[[Iterable[Row]], Iterator[T]] = functions["many_of_values"]
+
+    def many(self, rows: Sequence[Row]) -> Iterator[T]:
+        """Lazily yield a model object for each row."""
+        return self._many(rows, *(jsonb.read_all(map(itemgetter(number), rows)) for number in self._json))

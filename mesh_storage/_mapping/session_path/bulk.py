@@ -1,0 +1,135 @@
+"""Deletes and bulk updates through a Session."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE, Session
+from sqlalchemy.orm.attributes import set_committed_value
+
+from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.criteria_cache import Expressions
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.session_path import reading
+from mesh_storage._mapping.session_path.moved_children import check_cascade
+from mesh_storage._mapping.write_values import preparer_of
+
+IdentityKeys = set[Any]
+
+_UNLOADED = object()
+
+
+def delete(session: Session, model: ModelInfo[Any], key: Sequence[Any], *, cascade: bool, given: object) -> bool:
+    """Delete the object with the given primary key, and return whether it existed.
+
+    `given` is the caller's object, or None if the caller passed only the key.
+    """
+    if cascade and given is not None:
+        check_cascade(session, given)
+    entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
+    if entity is not None:
+        delete_objects(session, [entity], cascade=cascade)
+    return entity is not None
+
+
+def delete_many(session: Session, model: ModelInfo[Any], criteria: Sequence[Any], written: IdentityKeys | None) -> int:
+    """Delete the matching rows and return the row count.
+
+    If a single DELETE statement is used, the identity map keys of the deleted rows are added to `written`.
+    """
+    conditions = Expressions(criteria).for_session(model.entities)
+    if _has_one_table(model):
+        return _execute(session, model, sa.delete(model.model).where(*conditions), written)
+    entities = [entity for (entity,) in _lock_rows(session, model, conditions)]
+    delete_objects(session, entities, cascade=False)
+    return len(entities)
+
+
+def update_many(
+    session: Session,
+    model: ModelInfo[Any],
+    criteria: Sequence[Any],
+    values: Mapping[str, Any],
+    written: IdentityKeys | None,
+) -> int:
+    """Update the matching rows and return the row count.
+
+    If a single UPDATE statement is used, the identity map keys of the updated rows are added to `written`.
+    """
+    expressions = {name: value for name, value in values.items() if is_sql(value.__class__)}
+    conditions = Expressions(criteria, list(expressions.values()), order_field="values").for_session(model.entities)
+    has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
+    if _has_one_table(model) and (model.counts_versions or not has_generator):
+        version = preparer_of(model).columns.version
+        counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
+        assignments = {model.columns[name]: value for name, value in {**counted, **values}.items()}
+        return _execute(session, model, sa.update(model.model).where(*conditions).values(assignments), written)
+    # Evaluate the expressions in the SELECT, because an UPDATE of one table cannot refer to the model's other tables.
+    rows = _lock_rows(session, model, conditions, *(expression.label(None) for expression in expressions.values()))
+    for entity, *computed in rows:
+        for name, value in {**values, **dict(zip(expressions, computed, strict=True))}.items():
+            setattr(entity, name, value)
+    session.flush()
+    return len(rows)
+
+
+def set_column(session: Session, model: ModelInfo[Any], key: Sequence[Any], name: str, value: object) -> bool:
+    """Set one column of the object with the given primary key, and return whether the object exists.
+
+    The value is assigned through SQLAlchemy's attribute, bypassing any descriptor that hides the column.
+    """
+    entity = session.get(model.model, tuple(key), options=reading.options(model), with_for_update=model.lock(True))
+    if entity is not None:
+        getattr(model.model, name).__set__(entity, value)
+        session.flush()
+    return entity is not None
+
+
+def _has_one_table(model: ModelInfo[Any]) -> bool:
+    return model.can_lock and all(
+        mapper.persist_selectable is model.table for mapper in model.mapper.self_and_descendants
+    )
+
+
+def _execute(session: Session, model: ModelInfo[Any], statement: Any, written: IdentityKeys | None) -> int:
+    options = {"synchronize_session": "fetch" if session.identity_map else False}  # A private session has no objects.
+    if written is None:
+        result: Any = session.execute(statement, execution_options=options)
+        return int(result.rowcount)
+    keys = session.execute(statement.returning(*model.ties), execution_options=options).all()
+    written.update(model.mapper.identity_key_from_primary_key(tuple(key)) for key in keys)
+    return len(keys)
+
+
+def _lock_rows(session: Session, model: ModelInfo[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
+    rows = model.locked(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
+    return reading.fetch_unique(session.execute(rows.options(*reading.options(model))))
+
+
+def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) -> None:
+    """Delete objects through a session.
+
+    ORM cascades run only if `cascade` is true or the model has delete listeners. Otherwise, the database's foreign keys
+    decide what happens to related rows.
+    """
+    emptied: list[tuple[dict[str, Any], str, object]] = []
+    for entity in entities:
+        mapper = sa.inspect(entity).mapper
+        if not (cascade or events_of(mapper).before_delete or events_of(mapper).after_delete):
+            for relationship in mapper.relationships:
+                cascades = relationship.direction is not MANYTOONE or relationship.cascade.delete
+                if cascades and not relationship.viewonly and relationship.lazy not in ("dynamic", "write_only"):
+                    emptied.append(
+                        (entity.__dict__, relationship.key, entity.__dict__.get(relationship.key, _UNLOADED))
+                    )
+                    set_committed_value(entity, relationship.key, [] if relationship.uselist else None)
+        session.delete(entity)
+    try:
+        session.flush()
+    finally:  # An object of `uow.session` outlives the call, and a rollback makes it persistent again.
+        for attributes, name, value in emptied:
+            if attributes.pop(name, _UNLOADED) is not _UNLOADED and value is not _UNLOADED:
+                attributes[name] = value

@@ -1,0 +1,84 @@
+"""Reload column attributes for many objects in a session with a single statement."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from sqlalchemy import bindparam, inspect, select, tuple_
+from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
+from sqlalchemy.orm.attributes import set_committed_value
+
+from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._mapping.fast_path.allowlist_extensions import ignores_model
+
+_BATCH_SIZE = 2000
+"""Maximum number of objects to reload with one statement.
+
+Even with a 32-column primary key, the statement stays below PostgreSQL's limit of 65,535 parameters.
+"""
+
+
+def reload_columns(
+    session: Session, entities: Iterable[Any], names_of: Callable[[InstanceState[Any]], Collection[str]]
+) -> list[Any]:
+    """Reload selected column attributes of persistent objects, and return the objects whose rows no longer exist.
+
+    The query bypasses the session's filters, which could make an existing row appear to be deleted.
+    """
+    groups = defaultdict[tuple[Mapper[Any], tuple[str, ...]], list[Any]](list)
+    for entity in entities:
+        state = inspect(entity)
+        groups[state.mapper, tuple(sorted(names_of(state)))].append(entity)
+    missing: list[Any] = []
+    for (mapper, names), group in groups.items():
+        for start in range(0, len(group), _BATCH_SIZE):
+            missing += _reload(session, mapper, names, group[start : start + _BATCH_SIZE])
+    return missing
+
+
+def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
+    key = mapper.primary_key
+    by_identity = {inspect(entity).identity: entity for entity in entities}
+    # SQLAlchemy's composite and mutable types use a `refresh` listener to wrap loaded values. That listener needs an
+    # ORM query, so objects with such listeners are reloaded through the session.
+    listeners = events_of(mapper.class_manager).refresh
+    has_listeners = bool(names) and not all(ignores_model(listener, mapper) for listener in listeners)
+    columns = [] if has_listeners else [mapper.column_attrs[name].columns[0].label(None) for name in names]
+    compared = key[0] if len(key) == 1 else tuple_(*key)
+    wanted = [identity[0] if len(key) == 1 else identity for identity in by_identity]
+    is_wanted = compared.in_(bindparam(None, wanted, type_=compared.type, expanding=True))
+    query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
+    refreshed: list[Any] = []
+    has_unmatched_rows = False
+    for row in session.connection().execute(query).all():
+        values: tuple[Any, ...] = tuple(row)
+        identity = inspect(entities[0]).identity if len(entities) == 1 else values[: len(key)]
+        entity = by_identity.pop(identity, None)
+        if entity is None:
+            has_unmatched_rows = True
+            continue
+        if has_listeners:
+            refreshed.append(entity)
+        for name, value in zip(names, values[len(key) :], strict=False):
+            set_committed_value(entity, name, value)
+    if refreshed:
+        undeferred = (undefer(mapper.column_attrs[name].class_attribute) for name in names)
+        _refresh(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
+    if has_unmatched_rows:
+        # The server may store a key in another form, such as a padded CHAR. Only it can match those keys to their rows.
+        return [entity for entity in by_identity.values() if _reload(session, mapper, names, [entity])]
+    return list(by_identity.values())
+
+
+def _refresh(session: Session, entities: list[Any], names: tuple[str, ...], query: Any) -> None:
+    """Refresh attributes with one ORM query, and then separately for each object that a filter has hidden from it."""
+    with session.no_autoflush:
+        if len(entities) > 1:
+            for entity in entities:
+                session.expire(entity, names)
+            session.scalars(query).unique(id).all()
+            entities = [entity for entity in entities if not inspect(entity).dict.keys() >= {*names}]
+        for entity in entities:
+            session.refresh(entity, names)

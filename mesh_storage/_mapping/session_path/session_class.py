@@ -1,0 +1,121 @@
+"""Support for an application's custom Session class.
+
+Both `uow.session` and the sessions that repositories create internally inherit from the custom class.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session, sessionmaker
+
+from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES
+from mesh_storage._mapping.fast_path.allowlist_extensions import only_delegates
+from mesh_storage._mapping.listeners import ALL_CALLS, DELETES, WRITES, FallbackReasons
+from mesh_storage.errors import InvalidInputError
+
+if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
+    from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+
+S = TypeVar("S", bound=Session)
+SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
+"""A subclass of `Session` or `AsyncSession`, a `sessionmaker` or an `async_sessionmaker`."""
+
+_WRITE_EVENTS = {
+    *("before_flush", "after_flush", "after_flush_postexec", "after_bulk_update", "after_bulk_delete"),
+    *("before_commit", "after_commit", "after_rollback", "after_soft_rollback", "before_attach", "after_attach"),
+    *("transient_to_pending", "pending_to_transient", "pending_to_persistent", "persistent_to_transient"),
+    *("persistent_to_deleted", "deleted_to_persistent", "deleted_to_detached", "detached_to_persistent"),
+}
+"""Session events that a read never triggers.
+
+A listener for any other Session event forces reads, as well as writes and deletes, to use a Session.
+"""
+_SET_BY_UNIT_OF_WORK = {
+    *("bind", "binds", "autobegin", "autocommit", "close_resets_only", "expire_on_commit", "future"),
+    *("join_transaction_mode", "sync_session_class", "twophase"),
+}
+"""`sessionmaker` arguments that are ignored, because the unit of work owns the connection and the transaction."""
+_ENGINE_EVENTS = ("before_execute", "after_execute", "engine_connect")
+"""Engine events whose listeners expect SQLAlchemy statements, or may set a `schema_translate_map`."""
+_FAST_OPTIONS = {"autoflush", "info"}
+
+
+SESSION_EVENTS: Mapping[str, tuple[str, ...]] = {
+    name: (WRITES, DELETES) if name in _WRITE_EVENTS else ALL_CALLS for name in SESSION_EVENT_NAMES
+}
+"""Maps each Session event to the calls (reads, writes or deletes) that need a Session if the event has a listener."""
+
+
+class SessionFactory(FallbackReasons):
+    """Creates instances of the application's Session class.
+
+    The factory also tracks the customizations of that class that disable the fast path.
+    """
+
+    def __init__(self, given: SessionClass | None = None, *, track_changes: bool = False) -> None:
+        """Create a factory from the arguments `session_class` and `track_changes` of `open`.
+
+        Raises:
+            InvalidInputError: The argument is neither a session class nor a `sessionmaker`.
+        """
+        super().__init__()
+        self.track_changes = track_changes
+        """Whether the application's units of work track changes by default."""
+        self._class, options = _resolve(Session if given is None else given)
+        self._options = {name: value for name, value in options.items() if name not in _SET_BY_UNIT_OF_WORK}
+        subclasses = [base for base in self._class.__mro__ if base not in Session.__mro__]
+        overridden = {
+            name
+            for subclass in subclasses
+            for name, method in vars(subclass).items()
+            if callable(getattr(Session, name, None)) and not only_delegates(method)
+        }
+        for name in sorted(overridden - {"__class__", "__init__"}):
+            self.add(f"session class overrides {name}", ALL_CALLS)
+        # A custom constructor may register listeners on the instance.
+        if any("__init__" in vars(subclass) for subclass in subclasses):
+            self.add("session class has a constructor", ALL_CALLS)
+        for name in sorted(self._options.keys() - _FAST_OPTIONS):
+            self.add(f"session option {name}", ALL_CALLS)
+        self.watch(object.__new__(self._class), SESSION_EVENTS, "session listener")
+        self.watch(object.__new__(Engine), dict.fromkeys(_ENGINE_EVENTS, ALL_CALLS), "engine listener")
+
+    def create(self, library_class: type[S], *args: object, **options: object) -> S:
+        """Create a session whose class inherits from both `library_class` and the application's Session class."""
+        fixed = {"expire_on_commit": False, "join_transaction_mode": "rollback_only"}
+        combined: Any = _combine_classes(cast("Any", library_class), cast("Any", self._class))
+        session: S = combined(*args, **self._options | fixed | options)
+        return session
+
+
+def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
+    """Return the synchronous Session class and its arguments, given a session class or a `sessionmaker`."""
+    if inspect.isclass(given) and issubclass(given, Session):
+        return given, {}
+    unknown = cast("Any", given)
+    options = dict(getattr(unknown, "kw", {}))
+    inner = options.get("sync_session_class") or getattr(
+        unknown, "class_", getattr(unknown, "sync_session_class", None)
+    )
+    if (
+        inner is None
+        or isinstance(unknown, Session)
+        or (hasattr(unknown, "sync_session") and not isinstance(unknown, type))
+    ):
+        raise InvalidInputError(
+            f"session_class must be a subclass of Session or a sessionmaker, not {unknown!r}", field="session_class"
+        )
+    session_class, inner_options = _resolve(inner)
+    return session_class, inner_options | options
+
+
+@cache
+def _combine_classes(library_class: type, application_class: type) -> type:
+    if application_class is Session:
+        return library_class
+    return type(application_class.__name__, (library_class, application_class), {})

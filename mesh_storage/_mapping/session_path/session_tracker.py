@@ -1,0 +1,253 @@
+"""Track changes that SQLAlchemy misses in a session: in-place JSON changes, and rows written by repositories."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import JSON, Column, ColumnClause, TextClause, event
+from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.sql import visitors
+
+from mesh_storage._adapters.sqlalchemy import options_of, originals_of, populates_existing
+from mesh_storage._mapping.column_codecs import stored_type
+from mesh_storage._mapping.mutation_tracking import differs, fingerprint, is_mutable_type, record_fingerprints
+from mesh_storage._mapping.session_path.bulk_refresh import reload_columns
+from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
+from mesh_storage.models.inspection import is_labels
+
+_MIN_SWEEP_THRESHOLD = 1000
+"""The minimum number of objects with JSON columns that are tracked before a cleanup runs.
+
+The cleanup releases objects that are unchanged and no longer referenced by the application.
+"""
+_COLLECTION_THRESHOLD = 10_000
+"""The number of tracked objects from which a cleanup runs the garbage collector.
+
+Objects in a reference cycle, such as a parent and its children, would otherwise look referenced forever.
+"""
+
+
+class SessionTracker:
+    """Tracks the persistent objects of one session."""
+
+    def __init__(self, session: Session, *, tracks_changes: bool) -> None:
+        """Create a tracker. If the unit of work tracks changes, it also covers arrays and reloaded values."""
+        self._session = session
+        self._list_attributes = _follow_mutable_attributes if tracks_changes else _json_attributes
+        self._documents: WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]] = WeakKeyDictionary()
+        """The last stored JSON values of each object.
+
+        The dict is keyed by instance state, because a dataclass object may be unhashable.
+        """
+        self._mappers: set[Mapper[Any]] = set()
+        self.plain_mappers: set[Mapper[Any]] = set()
+        """Those of the mappers whose objects have no values to track."""
+        self._kept: list[object] = []
+        """Strong references to the tracked objects.
+
+        SQLAlchemy holds only a weak reference to an object that it considers unchanged, even if its JSON was changed in
+        place.
+        """
+        self._sweep_threshold = _MIN_SWEEP_THRESHOLD
+        self._volatile_columns: set[str] = set()
+        """The names of the columns that may change when an in-place JSON change is flushed."""
+
+    @property
+    def has_documents(self) -> bool:
+        """Whether any object with a value that can be changed in place has been noted."""
+        return bool(self._volatile_columns)
+
+    def note(self, entity: object, reloaded: Collection[str] | None = None) -> None:
+        """Record an object's current JSON values, or only the `reloaded` ones, which must match the stored values."""
+        values = vars(entity)
+        state = instance_state(entity)
+        self._mappers.add(state.mapper)
+        names = self._list_attributes(state.mapper)
+        if not names:
+            self.plain_mappers.add(state.mapper)
+            return
+        documents = {} if reloaded is None else self._documents.get(state, {})
+        for name in names:
+            if values.get(name) is not None and (reloaded is None or name in reloaded):
+                documents[name] = values[name], fingerprint(values[name])
+        if documents:
+            self._documents[state] = documents
+            # Record the fingerprints for repositories too, because the object may later be passed to a repository.
+            record_fingerprints(entity, {name: form for name, (_, form) in documents.items()})
+            self._volatile_columns |= _volatile_columns(state.mapper)
+            self._kept.append(entity)
+            if len(self._kept) > self._sweep_threshold:
+                self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
+
+    def sweep(self, *, collects: bool = False) -> list[tuple[object, str]]:
+        """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
+        changed = list(self.changed_in_place())
+        self._kept.clear()
+        if collects:
+            gc.collect()
+        self._kept += self._with_documents()
+        self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self._kept))
+        return changed
+
+    def changed_in_place(self, entities: Iterable[object] | None = None) -> Iterator[tuple[object, str]]:
+        """Yield (object, attribute name) for each JSON value mutated in place. By default, check all objects."""
+        for entity in self._with_documents() if entities is None else entities:
+            values = vars(entity)
+            for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
+                # Also check attributes that have been reassigned. If a value is modified in place and an equal value is
+                # then assigned, SQLAlchemy sees no change.
+                is_current = values.get(name) is value or name in originals_of(instance_state(entity))
+                if is_current and name in values and differs(value, stored):
+                    yield entity, name
+
+    def _with_documents(self) -> list[object]:
+        return [entity for state in list(self._documents) if (entity := state.obj()) is not None]
+
+    def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
+        """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
+        return list(self.changed_in_place(self.concerned(statement, parameters))) if self._documents else []
+
+    def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
+        """Return the in-place JSON changes that a session query may depend on.
+
+        Checking all objects before every query would make a loop of single-row reads take quadratic time.
+        """
+        return self.sweep() if self._documents and _may_read(query, self._volatile_columns) else []
+
+    def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
+        """Return the session's objects whose rows a repository statement may have written.
+
+        `rows` is the result of the statement.
+        """
+        if not self._session.identity_map:
+            return []
+        if statement.returned_identities is None:
+            return self.concerned(statement, parameters)
+        return self._with_identities(statement, statement.returned_identities(rows))
+
+    def concerned(self, statement: Statement, parameters: Parameters) -> list[Any]:
+        """Return the objects whose rows a repository statement may read or write."""
+        identities = _identities(parameters)
+        if identities is not None:
+            return self._with_identities(statement, identities)
+        classes = self._identity_classes(statement)
+        may_write = statement.may_write
+        stored = self._session.identity_map.keys()
+        keys = (key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key)))
+        return self._with_identities(statement, list(keys))
+
+    def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
+        classes = self._identity_classes(statement) if identities else ()
+        stored: Any = self._session.identity_map
+        entities = (stored.get((model, identity, None)) for model in classes for identity in identities)
+        return [entity for entity in entities if entity is not None]
+
+    def _identity_classes(self, statement: Statement) -> set[type]:
+        """Return the classes under which the session's identity map stores objects from a statement's tables."""
+        mappers = (known for known in self._mappers if any(table.name in statement.tables for table in known.tables))
+        return {model for model, _, _ in (mapper.identity_key_from_primary_key(()) for mapper in mappers)}
+
+    def read_again(self, entities: Collection[Any]) -> None:
+        """Reload the objects' columns, and expunge objects whose rows have been deleted."""
+        for deleted in reload_columns(self._session, entities, _loaded_columns):
+            if deleted in self._session:
+                self._session.expunge(deleted)
+        for entity in entities:
+            if entity in self._session:
+                self.note(entity)
+
+
+def _loaded_columns(state: InstanceState[Any]) -> list[str]:
+    """Return the attributes to reload. Expired attributes are skipped, because they are loaded on next access."""
+    attributes = state.mapper.column_attrs
+    return [
+        attribute.key
+        for attribute in attributes
+        if attribute.key not in state.expired_attributes and (attribute.key in state.dict or not attribute.deferred)
+    ]
+
+
+@cache
+def _json_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
+    return tuple(
+        attribute.key
+        for attribute in mapper.column_attrs
+        if isinstance(attribute.columns[0].type, JSON) and not is_labels(attribute.columns[0])
+    )
+
+
+@cache
+def _follow_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
+    """Return the attributes that can be changed in place, and listen for their reloading, which replaces the values."""
+    names = tuple(
+        attribute.key
+        for attribute in mapper.column_attrs
+        if isinstance(column := attribute.columns[0], Column)
+        and is_mutable_type(stored_type(column.type))
+        and not is_labels(column)
+    )
+    if names:
+        event.listen(mapper, "refresh", _note_refresh, raw=True)
+    return names
+
+
+def _note_refresh(state: InstanceState[Any], _context: object, names: Collection[str] | None) -> None:
+    if (note := getattr(state.session, "note_stored", None)) is not None:
+        note(state.obj(), names)
+
+
+@cache
+def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
+    """Return the names of a model's JSON columns and of the columns that change on every update."""
+    return frozenset(
+        column.name
+        for column in mapper.columns
+        if isinstance(column, Column)
+        and (
+            is_mutable_type(stored_type(column.type))
+            or column.onupdate
+            or column.server_onupdate
+            or column is mapper.version_id_col
+        )
+    )
+
+
+def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
+    """Return whether the result of a query may depend on any of the named columns.
+
+    Merely loading an object does not count, because a query does not overwrite the attributes of an object that is
+    already in the session.
+    """
+    statement: Any = query.statement
+    if not (query.is_select and query.is_orm_statement):
+        return True
+    if query.execution_options.get("populate_existing") or populates_existing(query):
+        return True
+    if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
+        return True
+    computed = (column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column))
+    return any(_mentions(element, columns) for part in (statement, *computed) for element in visitors.iterate(part))
+
+
+def _mentions(element: object, columns: Collection[str]) -> bool:
+    if isinstance(element, ColumnClause):
+        return element.name not in ("*", "1") if element.is_literal else element.name in columns
+    return isinstance(element, TextClause)
+
+
+def _identities(parameters: Parameters) -> Sequence[Identity] | None:
+    """Return the primary keys of the rows that a repository statement affects, or None if the rows are unknown."""
+    if IDENTITIES in parameters:
+        identities: Sequence[Identity] | None = parameters[IDENTITIES]
+        return identities
+    # The primary key is in the `id` parameter if there is one, and otherwise in `key`. When a statement has both
+    # parameters, `key` is a delivery's ordering key.
+    keys = parameters.get("id", parameters.get("key"))
+    if keys is None or "limit" in parameters:
+        return None
+    return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]

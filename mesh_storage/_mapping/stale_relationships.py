@@ -1,0 +1,139 @@
+"""Find the loaded relationships that a write has made untrue.
+
+A plain Session expires all objects when it commits. The library keeps them readable, so it has to unload these
+relationships. Otherwise, a caller would see a former parent, or take a part of a collection for the whole.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import cache, partial
+from typing import Any, NamedTuple
+from weakref import ref
+
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE, InstanceState, RelationshipProperty, Session, aliased
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import STATE, originals_of
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.related_objects import list_related
+from mesh_storage.models.object_rollback import UndoLog
+
+
+class Link(NamedTuple):
+    """A foreign key column on which a relationship joins."""
+
+    foreign_key: sa.Column[Any]
+    own_name: str
+    """The attribute of the object that has the relationship."""
+    related_name: str
+
+
+@cache
+def find_links(relationship: RelationshipProperty[Any]) -> tuple[Link, ...]:
+    """Return the foreign keys between a relationship's two models. A many-to-many relationship has none."""
+    own = {column: attribute.key for attribute in relationship.parent.column_attrs for column in attribute.columns}
+    related = {column: attribute.key for attribute in relationship.mapper.column_attrs for column in attribute.columns}
+    pairs: list[Any] = [*(relationship.local_remote_pairs or ())] if relationship.secondary is None else []
+    return tuple(
+        Link(local if relationship.direction is MANYTOONE else remote, own[local], related[remote])
+        for local, remote in pairs
+        if local in own and remote in related and (local.references(remote) or remote.references(local))
+    )
+
+
+def list_joined(attributes: dict[str, Any], relationship: RelationshipProperty[Any]) -> list[Any]:
+    """Return the objects of a relationship, except those that were deleted or that the foreign keys no longer join."""
+    links = find_links(relationship)
+    return [
+        entity for entity in list_related(attributes, relationship) if _is_joined(attributes, entity.__dict__, links)
+    ]
+
+
+def _is_joined(attributes: dict[str, Any], related: dict[str, Any], links: Sequence[Link]) -> bool:
+    for _, own_name, related_name in links:
+        if own_name in attributes and related_name in related:
+            one = attributes[own_name]
+            other = related[related_name]
+            if one != other and str(one) != str(other):  # A UUID may have been assigned as a string.
+                return False
+    return not (STATE in related and related[STATE].was_deleted)
+
+
+def is_contradicted(attributes: dict[str, Any], relationship: RelationshipProperty[Any]) -> bool:
+    """Return whether a relationship holds an object that no longer belongs in it."""
+    return len(list_joined(attributes, relationship)) < len(list_related(attributes, relationship))
+
+
+def has_other_parent(attributes: dict[str, Any], relationship: RelationshipProperty[Any]) -> bool:
+    """Return whether a many-to-one relationship disagrees with a foreign key that was just written."""
+    if attributes[relationship.key] is not None:
+        return is_contradicted(attributes, relationship)
+    links = find_links(relationship)
+    return bool(links) and all(attributes.get(link.own_name) is not None for link in links)
+
+
+class LoadedRelationships:
+    """The loaded relationships of one object that a repository is about to write."""
+
+    def __init__(self, entity: Any) -> None:
+        state: InstanceState[Any] = instance_state(entity)
+        self.entity = entity
+        self._key = state.key
+        self._assigned = {*originals_of(state)}
+        self._loaded = [relationship for relationship in state.mapper.relationships if relationship.key in state.dict]
+
+    def find_untrue(self) -> list[RelationshipProperty[Any]]:
+        """Return the relationships that are known to be untrue after the write."""
+        attributes: dict[str, Any] = self.entity.__dict__
+        is_other_row = self._key is not None and self._key != instance_state(self.entity).key
+        untrue: list[RelationshipProperty[Any]] = []
+        for relationship in (loaded for loaded in self._loaded if loaded.key in attributes):
+            if relationship.direction is not MANYTOONE:
+                is_untrue = is_other_row
+            else:
+                names = (link.own_name for link in find_links(relationship))
+                is_written = self._key is None or not self._assigned.isdisjoint(names)
+                is_untrue = is_written and has_other_parent(attributes, relationship)
+            if is_untrue:
+                untrue.append(relationship)
+        return untrue
+
+    def find_constructed(self) -> list[RelationshipProperty[Any]]:
+        """Return the collections that the caller has built. An existing row may have further related rows."""
+        attributes: dict[str, Any] = self.entity.__dict__
+        loaded = self._loaded if self._key is None else []
+        return [known for known in loaded if known.direction is not MANYTOONE and known.key in attributes]
+
+
+def group_constructed(written: Sequence[LoadedRelationships]) -> dict[RelationshipProperty[Any], list[Any]]:
+    """Return the objects that have each of the collections that the caller has built."""
+    owners = defaultdict[RelationshipProperty[Any], list[Any]](list)
+    for loaded in written:
+        for relationship in loaded.find_constructed():
+            owners[relationship].append(loaded.entity)
+    return owners
+
+
+def are_complete(session: Session, relationship: RelationshipProperty[Any], entities: list[Any]) -> bool:
+    """Return whether the objects hold as many related objects as are stored. This reads at most one row more."""
+    known = sum(len(list_related(entity.__dict__, relationship)) for entity in entities)
+    parent = model_of(relationship.parent.class_)
+    joined = relationship.class_attribute
+    if not relationship.entity.is_aliased_class:
+        joined = joined.of_type(aliased(relationship.mapper.class_, flat=True))
+    keys = [instance_state(entity).identity or () for entity in entities]
+    rows = sa.select(sa.true()).select_from(parent.model).join(joined).where(parent.has_any_key(keys)).limit(known + 1)
+    return session.scalar(sa.select(sa.func.count()).select_from(rows.subquery())) == known
+
+
+def unload(entity: Any, relationship: RelationshipProperty[Any], undo_log: UndoLog) -> None:
+    """Unload a relationship of a detached object. A rollback puts it back, so that `run` can write it again."""
+    undo_log.before.append(partial(_put_back, ref(entity), relationship.key, entity.__dict__.pop(relationship.key)))
+
+
+def _put_back(reference: ref[Any], name: str, value: object) -> None:
+    if (entity := reference()) is not None:
+        entity.__dict__[name] = value

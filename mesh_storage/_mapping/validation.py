@@ -1,0 +1,336 @@
+"""Validate column values before they are sent to the server. Each error names the invalid field."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from inspect import isgenerator
+from operator import length_hint
+from types import NoneType
+from typing import Any, TypeVar
+
+from sqlalchemy import BigInteger, Boolean, Column, DateTime, Integer, LargeBinary, Numeric, String
+
+from mesh_storage._postgres.types.jsonb import check_text
+from mesh_storage._postgres.types.value_size import MAX_STATEMENT_BYTES, check_statement_size
+from mesh_storage._util.flags import flag_error
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.hidden_attributes import StandIn
+
+T = TypeVar("T")
+
+INT64_MAX = 2**63 - 1
+INT64_MIN = -(2**63)
+_INT32_MAX = 2**31 - 1
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+# These are the maximum digit counts of `numeric` before and after the decimal point (PostgreSQL manual, 8.1).
+_NUMERIC_DIGITS = 131_072
+_NUMERIC_SCALE = 16_383
+_NUMERIC_BITS = 435_412
+"""An int with more than this number of bits has more than `_NUMERIC_DIGITS` decimal digits."""
+
+_CONTENT_BYTES = 2**28
+_ID_LENGTH = 255
+"""A length limit that exceeds the length of any valid ID."""
+_NAMES = ("name", "id", "key", "node_id", "destination", "index")
+"""The attributes used to identify an object in error messages, in order of preference."""
+_ULID = re.compile(r"[a-z]{2,10}_[0-9A-HJKMNP-TV-Z]{26}\Z")
+HASH = re.compile(r"scrypt(\$\d+){3}(\$[0-9a-f]+){2}\Z")
+
+
+def wrong_type(field: str, value: object, expected: str) -> InvalidInputError:
+    """Return the error for a value of the wrong type. An attribute that the caller omitted arrives as None."""
+    if value is None:
+        return InvalidInputError(f"{field} is missing or None; it must be {expected}", field=field)
+    return InvalidInputError(f"{field} must be {expected}, not {type(value).__name__}", field=field)
+
+
+def text(field: str, value: object, limit: int | None = None, *, empty: bool = False) -> str:
+    """Validate a string of at most `limit` characters. An empty string is accepted only if `empty` is true."""
+    if not isinstance(value, str):
+        raise wrong_type(field, value, "a str")
+    if not value and not empty:
+        raise InvalidInputError(f"{field} must not be empty", field=field)
+    limit = MAX_STATEMENT_BYTES if limit is None else limit
+    if len(value) > limit:
+        raise InvalidInputError(f"{field} has {len(value)} characters; {limit} is the limit", field=field)
+    if "\0" in value or not value.isascii():  # Most strings are ASCII without NUL, and skip the call to `check_text`.
+        check_text(value, field)
+    # Convert a `str` subclass to a plain `str`. For a string enum member, psycopg would otherwise send the name instead
+    # of the value.
+    return value if type(value) is str else str.__str__(value)
+
+
+def integer(field: str, value: object, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise wrong_type(field, value, "an int")
+    if not low <= value <= high:
+        raise InvalidInputError(f"{field} must be from {low} to {high}", field=field)
+    return value if type(value) is int else int(value)
+
+
+def content(field: str, value: object) -> bytes:
+    """Validate a bytes value of at most 256 MiB.
+
+    The limit exists because pg_dump writes bytes as hex, and cannot write a line longer than 1 GB.
+    """
+    if not isinstance(value, bytes):
+        raise wrong_type(field, value, "bytes")
+    if len(value) > _CONTENT_BYTES:
+        raise InvalidInputError(f"{field} has {len(value)} bytes; {_CONTENT_BYTES} is the limit", field=field)
+    return value if type(value) is bytes else bytes(value)
+
+
+def ulid(field: str, value: object) -> str:
+    """Validate a prefixed ULID."""
+    checked = text(field, value)
+    if not _ULID.match(checked):
+        raise InvalidInputError(f"{field} must be a prefix, '_' and a ULID of 26 characters", field=field)
+    return checked
+
+
+def number(field: str, value: object) -> Decimal:
+    """Validate a non-negative number and convert it to `Decimal`. A float is converted exactly, without rounding."""
+    if isinstance(value, bool) or not isinstance(value, (int, float, Decimal)):
+        raise wrong_type(field, value, "a Decimal, int or float")
+    numeric_size(field, value)
+    decimal = Decimal(value)
+    if not decimal.is_finite() or decimal < 0:
+        raise InvalidInputError(f"{field} must be a finite number, 0 or more", field=field)
+    return decimal
+
+
+def numeric_size(field: str, value: object) -> None:
+    """Reject an int or `Decimal` that exceeds the limits of PostgreSQL's `numeric` type.
+
+    Converting such a large number can take minutes.
+    """
+    if isinstance(value, Decimal) and value.is_finite():
+        fits = (
+            -_NUMERIC_SCALE <= value.adjusted() < _NUMERIC_DIGITS and -int(value.as_tuple().exponent) <= _NUMERIC_SCALE
+        )
+    else:
+        fits = not isinstance(value, int) or value.bit_length() <= _NUMERIC_BITS
+    if not fits:
+        raise InvalidInputError(f"{field} has more digits than PostgreSQL's numeric type can store", field=field)
+
+
+def time(field: str, value: object) -> datetime:
+    """Validate a timezone-aware datetime and convert it to UTC."""
+    if not isinstance(value, datetime):
+        raise wrong_type(field, value, "a datetime")
+    if value.utcoffset() is None:
+        raise InvalidInputError(f"{field} must have a time zone", field=field)
+    try:
+        utc_value = value.astimezone(UTC)
+    except OverflowError:
+        raise InvalidInputError(f"{field} is outside the years 1 to 9999 in UTC", field=field) from None
+    # Return a plain `datetime`, because psycopg may adapt a subclass differently.
+    return utc_value if type(utc_value) is datetime else datetime.combine(utc_value.date(), utc_value.time(), UTC)
+
+
+def unix_time(field: str, value: object) -> int:
+    """Validate a Unix time in seconds, or convert an aware datetime to one.
+
+    A datetime is rounded down, like the timestamp of a message that is stored at that moment. Rounding up would make
+    `since` miss, and `purge` delete, the messages that were stored later in the same second.
+    """
+    if isinstance(value, int):
+        return integer(field, value)
+    if not isinstance(value, datetime):
+        raise wrong_type(field, value, "an int (Unix time in seconds) or an aware datetime")
+    if value.utcoffset() is None:
+        raise InvalidInputError(
+            f"{field} must have a time zone; pass an aware datetime, such as datetime.now(UTC)", field=field
+        )
+    return (value - _EPOCH) // timedelta(seconds=1)
+
+
+def join_key_hash(field: str, value: object) -> str:
+    """Reject a plaintext join key where a hash is expected. A hash copied from another mesh is accepted."""
+    # Reading the hash attribute of a stored mesh returns a placeholder that hides the real hash. A caller that copies
+    # all attributes of a mesh passes that placeholder here. Replace the placeholder with the real hash.
+    if isinstance(value, StandIn):
+        value = value.hidden_value
+    if not isinstance(value, str) or not HASH.match(value):
+        raise InvalidInputError(f"{field} must not be set directly; call set_join_key()", field=field)
+    return value
+
+
+def flag(field: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise wrong_type(field, value, "True or False") if value is None else flag_error(field, value)
+    return value
+
+
+def many(field: str, values: Iterable[T]) -> list[T]:
+    """Validate an iterable and return it as a list."""
+    if type(values) is not list:  # Lists are the common case and skip these checks.
+        if not isinstance(values, Iterable) or isinstance(values, (str, bytes)):
+            raise InvalidInputError(
+                f"{field} must be an iterable, not {type(values).__name__}; put a single item in a list", field=field
+            )
+        if isgenerator(values) and values.gi_frame is None:
+            raise InvalidInputError(
+                f"{field} is a generator that is already exhausted, perhaps by an earlier attempt of `run`: pass a "
+                "list",
+                field=field,
+            )
+    return [*values]
+
+
+def raise_first(check: Callable[[Any], object], values: Sequence[Any], owners: Sequence[object] = ()) -> None:
+    """Raise the validation error for the first invalid value, and identify the value in the message.
+
+    `owners` has one item per value: either a key, or the `__dict__` of the object that the value belongs to. The
+    message quotes the key, or the object's name, ID or other key. If `owners` is empty, the message gives the item
+    number of the value instead.
+    """
+    for number, value in enumerate(values):
+        try:
+            check(value)
+        except InvalidInputError as error:
+            if len(values) == 1 and not owners:
+                raise
+            owner: Any = owners[number] if owners else None
+            if not isinstance(owner, (str, int, NoneType)):  # The item in `owners` is an object's `__dict__`.
+                owner = next((owner[name] for name in _NAMES if owner.get(name) is not None), None)
+            label = f"item {number + 1} of the input" if owner is None else repr(owner)
+            raise InvalidInputError(f"{error} ({label})", field=error.field) from None
+
+
+def check_total_size(field: str, values: Iterable[Any]) -> None:
+    """Reject strings or bytes whose total size is too large for one statement, before copying or scanning them."""
+    check_statement_size(field, sum(map(length_hint, values)))
+
+
+class Check:
+    """Validator for one column, which can check a single value or a batch of values."""
+
+    def __init__(
+        self,
+        one: Callable[[Any], Any],
+        plain: Callable[[list[Any]], bool] | None = None,
+        large_field: str | None = None,
+    ) -> None:
+        """Create a validator from a single-value check, `one`, and an optional fast batch test, `plain`.
+
+        `plain` returns True if all values in a batch can be sent unchanged. Set `large_field` to the field name if a
+        batch of values could exceed the statement size limit.
+        """
+        self._large_field = large_field
+        self.one = one
+        """Returns the value to send, or raises `InvalidInputError` with the field name if the value is invalid."""
+        self._plain = plain
+
+    def column(self, values: list[Any], owners: Sequence[object] = ()) -> list[Any]:
+        """Validate a batch of values, and return the values to send to the server.
+
+        If a value is invalid, the error names the key or object in `owners` that the value belongs to.
+        """
+        if self._large_field is not None:
+            check_total_size(self._large_field, values)
+        if self._plain is not None and values and self._plain(values):
+            return values
+        try:
+            return list(map(self.one, values))
+        except InvalidInputError:
+            raise_first(self.one, values, owners)
+            raise
+
+    def optional(self) -> Check:
+        """Return a validator that also accepts None."""
+        one = self.one
+        plain = self._plain
+
+        def plain_or_none(values: list[Any]) -> bool:
+            missing = values.count(None)
+            return missing == len(values) or (not missing and plain is not None and plain(values))
+
+        return Check(lambda value: None if value is None else one(value), plain_or_none, self._large_field)
+
+
+def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
+    """Return a validator for integers from `low` to `high`."""
+    return Check(
+        lambda value: integer(field, value, low, high),
+        lambda values: _all_are(int, values) and low <= min(values) and max(values) <= high,
+    )
+
+
+def text_check(field: str, limit: int | None, *, empty: bool) -> Check:
+    """Return a validator for strings of at most `limit` characters, with a fast path for ASCII strings.
+
+    An empty string is accepted only if `empty` is true.
+    """
+    min_length = int(not empty)
+    max_length = MAX_STATEMENT_BYTES if limit is None else limit
+
+    def one(value: object) -> str:
+        if type(value) is str and min_length <= len(value) <= max_length and value.isascii() and "\0" not in value:
+            return value
+        return text(field, value, limit, empty=empty)
+
+    def plain(values: list[Any]) -> bool:
+        if not _all_are(str, values) or not (empty or all(values)) or max(map(len, values)) > max_length:
+            return False
+        together = "".join(values)
+        return together.isascii() and "\0" not in together
+
+    return Check(one, plain, field if limit is None else None)
+
+
+def pattern_check(field: str, form: re.Pattern[str], meaning: str) -> Check:
+    """Return a validator for strings of at most 255 characters that match a pattern."""
+
+    def check(value: object) -> str:
+        checked = text(field, value, 255)
+        if not form.fullmatch(checked):
+            raise InvalidInputError(f"{field} must be {meaning}", field=field)
+        return checked
+
+    return Check(check)
+
+
+def of_column(field: str, column: Column[Any]) -> Check:
+    kind = column.type
+    if isinstance(kind, LargeBinary):
+        return Check(
+            lambda value: content(field, value),
+            lambda values: _all_are(bytes, values) and max(map(len, values)) <= _CONTENT_BYTES,
+            field,
+        )
+    if isinstance(kind, DateTime):
+        return Check(lambda value: time(field, value))
+    if isinstance(kind, Boolean):
+        return Check(lambda value: flag(field, value))
+    if isinstance(kind, Integer):
+        low, high = column.info.get("range", (0, _INT32_MAX))
+        return integer_check(field, INT64_MIN) if isinstance(kind, BigInteger) else integer_check(field, low, high)
+    if isinstance(kind, Numeric):
+        return Check(lambda value: number(field, value))
+    assert isinstance(kind, String), kind
+    if column.info.get("ulid"):
+        return Check(
+            lambda value: ulid(field, value),
+            lambda values: _all_are(str, values) and all(map(_ULID.match, set(values))),
+        )
+    if "hash" in column.info:
+        return Check(lambda value: join_key_hash(field, value))
+    if "form" in column.info:
+        return pattern_check(field, column.info["form"], column.info["meaning"])
+    return text_check(field, kind.length, empty=not column.info.get("not_empty"))
+
+
+def of_key(field: str, column: Column[Any]) -> Check:
+    """Return a validator for a lookup key. The ULID format is not checked, so a malformed ID is simply not found."""
+    if column.info.get("ulid"):
+        return text_check(field, _ID_LENGTH, empty=False)
+    return of_column(field, column)
+
+
+def _all_are(kind: type, values: list[Any]) -> bool:
+    return set(map(type, values)) == {kind}

@@ -1,0 +1,218 @@
+"""Parse a server URL as libpq does, and reject URLs that libpq would misinterpret."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import psycopg
+from psycopg import pq
+from psycopg.conninfo import conninfo_to_dict
+
+from mesh_storage._postgres.connect.libpq_env import neutral_parameters, overrides_environment
+from mesh_storage._util.redaction import Secret
+from mesh_storage.errors import ConfigurationError
+from mesh_storage.settings import SSL_MODES, Settings
+
+_MAX_PORT = 65_535
+WHOLE_NUMBER = re.compile("[0-9]{1,9}")
+_PASSWORD_END = re.compile("[:/].*@|@.*[:/]")
+"""Matches a URL path that is really the end of a password that was not percent-encoded.
+
+A path with an "@" but no ":" or "/" does not match, because a database name may contain "@".
+"""
+_QUERY = re.compile(r"\?\w*=")
+_SPACE = re.compile(r"[\s\x00-\x1f\x7f]")
+_NO_HOST = re.compile(r"[\s'\"]")
+_SERVER_SCHEMES = ("postgresql", "postgres", "postgresql+psycopg")
+_PARAMETER_NAME = re.compile(r"[\w.-]{1,40}")
+_ENCODE = "percent-encode spaces, and special characters in user and password"
+_SET_SEARCH_PATH = "remove it, and use options=-c%20search_path%3DNAME for a schema other than public"
+_OTHER_DRIVERS = {
+    "pgbouncer": "remove it, and use the setting transaction_pooling",
+    "schema": _SET_SEARCH_PATH,
+    "currentSchema": _SET_SEARCH_PATH,
+    "search_path": _SET_SEARCH_PATH,
+    "connection_limit": "remove it, and use the setting pool_size",
+    "pool_max_conns": "remove it, and use the setting pool_size",
+}
+"""URL parameters that only other drivers support, each with advice on how to replace it."""
+SECRETS = ("password", "sslpassword")
+SESSION_PARAMETERS = ("application_name", "client_encoding", "connect_timeout", "options")
+"""Connection parameters that the bundled server's URL omits. Their values come from the settings or the environment."""
+_BUNDLED = ("user", "host", "dbname")
+"""The connection parameters that the bundled server's URL contains.
+
+For such a URL, the library ignores libpq's other environment variables, but other client tools may still apply them.
+"""
+
+
+def split_scheme(url: str, setting: str = "url") -> tuple[str, str]:
+    """Split a URL into its scheme and the part after the colon.
+
+    Raises:
+        ConfigurationError: The scheme is not supported.
+    """
+    scheme, colon, rest = url.partition(":")
+    if colon and scheme in (*_SERVER_SCHEMES, "embedded", "memory"):
+        return scheme, rest
+    other_schemes = ", embedded: or memory:" if setting == "url" else ""
+    raise ConfigurationError(
+        f"invalid setting '{setting}': it must start with postgresql://, postgres://, postgresql+psycopg://{other_schemes}"
+    )
+
+
+def parse_url(url: str, setting: str = "url") -> dict[str, Any]:
+    """Return the `psycopg.connect` arguments for a server URL.
+
+    Raises:
+        ConfigurationError: The string is not a valid server URL. The message does not include the URL.
+    """
+    scheme, rest = split_scheme(url, setting)
+    if scheme not in _SERVER_SCHEMES:
+        raise ConfigurationError(
+            f"invalid setting '{setting}': {scheme}: selects the bundled PostgreSQL, not a server URL"
+        )
+    arguments: dict[str, Any] | None = None
+    with suppress(psycopg.Error, UnicodeError):
+        if _is_plain(rest):
+            arguments = dict(conninfo_to_dict(f"postgresql:{rest}"))
+    if arguments is None:
+        # Raise outside the exception handler, because libpq's message quotes parts of the URL and could leak the
+        # password.
+        raise ConfigurationError(f"invalid setting '{setting}': not a valid PostgreSQL URL; {_advice(rest)}")
+    check(arguments, setting)
+    if _is_bundled_url(arguments):
+        neutral = neutral_parameters()
+        arguments = {name: neutral[name] for name in neutral.keys() - {*SESSION_PARAMETERS}} | arguments
+    return arguments | {name: Secret(arguments[name]) for name in SECRETS if name in arguments}
+
+
+def _is_bundled_url(arguments: Mapping[str, Any]) -> bool:
+    """Return whether a URL points to a bundled server.
+
+    A bundled server is recognized by its supervisor process's control socket in the socket directory.
+    """
+    return (
+        arguments.keys() - {*SESSION_PARAMETERS} == {*_BUNDLED}
+        and arguments["user"] == "postgres"
+        and arguments["host"].startswith("/")
+        and Path(arguments["host"], "control").is_socket()
+    )
+
+
+def as_url(parameters: Mapping[str, Any]) -> str:
+    """Build a URL from libpq parameters, in a form that other drivers can also parse."""
+    is_bundled = overrides_environment(parameters, besides=SESSION_PARAMETERS)
+    rest = {name: parameters[name] for name in (_BUNDLED if is_bundled else parameters)}
+    user, password, database = (quote(str(rest.pop(name, "")), "") for name in ("user", "password", "dbname"))
+    login = f"{user}:{password}@" if password else f"{user}@" if user else ""
+    query = urlencode(rest, safe="/", quote_via=quote)  # libpq does not decode "+" as a space.
+    url = f"postgresql://{login}/{database}?{query}"
+    return Secret(url) if password else url
+
+
+def _advice(rest: str) -> str:
+    """Return a hint about the likely mistake in a URL, without quoting anything that may be part of a password."""
+    known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
+    query = rest.partition("?")[2]
+    names = [parameter.partition("=")[0] for parameter in query.split("&") if parameter]
+    unknown = [name for name in names if name not in known and (name, "ssl=true" in query) != ("ssl", True)]
+    for name in unknown:
+        if name in Settings.model_fields:
+            return f"{name} is a separate setting, not a URL parameter"
+        if name in _OTHER_DRIVERS:
+            return f"libpq has no parameter {name}; {_OTHER_DRIVERS[name]}"
+        if close := difflib.get_close_matches(name, known, n=1):
+            return f"it has an unknown parameter; did you mean {close[0]}?"
+    if not unknown or not _is_plain(rest):
+        return _ENCODE
+    if "@" in query or not set(names).isdisjoint(SECRETS) or not _PARAMETER_NAME.fullmatch(unknown[0]):
+        # Do not quote the parameter name, because it may be part of a password.
+        return f"libpq does not know one of its parameters; remove that parameter, or {_ENCODE}"
+    return f"libpq has no parameter {unknown[0]}; remove it from the URL"
+
+
+def _is_plain(rest: str) -> bool:
+    """Return whether libpq will parse the part of a URL after the scheme as intended.
+
+    libpq accepts any text as a host or database name, even if an "@" in it is really the end of an unencoded password.
+    libpq also treats a query string before an "@" as credentials, and strips spaces around each part of the URL.
+    """
+    if not rest.startswith("//") or _SPACE.search(rest):
+        return False
+    login, at, location = rest[2:].partition("@")
+    if not at or "/" in login:
+        login = ""
+        location = rest[2:]
+    authority, _, path = location.partition("?")[0].partition("/")
+    return not (
+        "@" in authority
+        or _QUERY.search(login)
+        or _PASSWORD_END.search(path)
+        or ("@" in path and ":" in (login or authority))
+    )
+
+
+def check(arguments: Mapping[str, Any], of: str = "url") -> None:
+    """Reject connection parameter values that libpq would misinterpret.
+
+    `of` is the name of the setting that contains the URL. For `url`, the error names the individual parameter, such as
+    `host`. For any other setting, the error names that setting.
+    """
+    for name, value in arguments.items():
+        if "\0" in str(value) or any("\ud800" <= character <= "\udfff" for character in str(value)):
+            raise ConfigurationError(
+                f"invalid setting '{_name_setting(name, of)}': it contains NUL or is not valid text"
+            )
+    # A host that starts with "@" is an abstract Unix-domain socket.
+    hosts = str(arguments.get("host", "")).split(",")
+    if any(_NO_HOST.search(host) for host in hosts if not host.startswith("/")):
+        raise ConfigurationError(
+            f"invalid setting '{_name_setting('host', of)}': it contains a space or quotation marks"
+        )
+    for name, wrong in {
+        "host": any("@" in host[1:] or "://" in host for host in hosts),
+        "dbname": "://" in str(arguments.get("dbname", "")),
+    }.items():
+        if wrong:
+            raise ConfigurationError(
+                f"invalid setting '{_name_setting(name, of)}': it contains part of a URL; percent-encode the password"
+            )
+    if re.search(r"(^|[\s+])(-c|--)\+", str(arguments.get("options", ""))):
+        raise ConfigurationError(
+            f"invalid setting '{of}': \"+\" in its options is not a space; use %20 (quote, not quote_plus)"
+        )
+    if str(arguments.get("client_encoding", "UTF8")).upper().replace("-", "") not in ("UTF8", "UNICODE", "AUTO"):
+        raise ConfigurationError(f"invalid setting '{of}': client_encoding is always UTF8; omit it")
+    _check_ports(arguments, _name_setting("port", of))
+    if arguments.get("sslmode", "prefer") not in SSL_MODES:
+        raise ConfigurationError(
+            f"invalid setting '{_name_setting('sslmode', of)}': it must be one of {', '.join(SSL_MODES)}"
+        )
+
+
+def _check_ports(arguments: Mapping[str, Any], setting: str) -> None:
+    ports = str(arguments.get("port", "")).split(",")
+    for port in ports:
+        # An empty port means the default port (PostgreSQL manual, 34.1.1.3).
+        if port and not (WHOLE_NUMBER.fullmatch(port) and 1 <= int(port) <= _MAX_PORT):
+            raise ConfigurationError(f"invalid setting '{setting}': it must be a number from 1 to {_MAX_PORT}")
+    hosts = arguments.get("hostaddr") or arguments.get("host")
+    if hosts and len(ports) not in (1, len(str(hosts).split(","))):
+        raise ConfigurationError(f"invalid setting '{setting}': specify one port, or as many as there are hosts")
+
+
+def _name_setting(name: str, of: str) -> str:
+    """Return the setting name that an error about a libpq parameter should mention.
+
+    If the value came from a setting other than `url`, such as `replica_url`, the name of that setting is returned.
+    """
+    if of != "url":
+        return of
+    return "database" if name == "dbname" else name

@@ -1,0 +1,180 @@
+"""Classify database errors by their effect on the unit of work and on other connections."""
+
+from __future__ import annotations
+
+import psycopg
+import sqlalchemy.exc
+import sqlalchemy.orm.exc
+
+from mesh_storage._postgres.statement import Statement
+from mesh_storage.errors import (
+    INTERNAL_ERROR,
+    Committed,
+    InvalidInputError,
+    MeshStorageError,
+    StorageTimeoutError,
+    UnavailableError,
+    is_stale_prepared_statement,
+    translate,
+    waited_for,
+)
+
+DRIVER_ERRORS = (sqlalchemy.exc.StatementError, sqlalchemy.orm.exc.StaleDataError, psycopg.Error)
+
+_READ_ONLY_SQL_TRANSACTION = "25006"
+# These are the SQLSTATEs undefined_function, datatype_mismatch and grouping_error.
+_EXPRESSION_ERRORS = ("42883", "42804", "42803")
+_QUERY_CANCELED = "57014"
+_UNKNOWN_OUTCOME = ("08", "25P03", "25P04", "40003", "57", "58", INTERNAL_ERROR)
+"""The SQLSTATE prefixes of cancellations, lost connections and failed Citus workers, which can follow a commit."""
+# These are the SQLSTATEs undefined_function, datatype_mismatch and cannot_coerce.
+_TYPE_MISMATCH = ("42883", "42804", "42846")
+_TYPE_LOOKUPS = ("getTypeInputInfo", "getTypeBinaryInputInfo")
+"""The PostgreSQL C functions that raise an internal error if a parameter's data type has been dropped."""
+
+
+def classify_error(
+    error: Exception,
+    statement: object,
+    *,
+    read_only: bool,
+    connected: bool,
+    silent: bool,
+    timed_out: bool,
+    was_prepared: bool,
+) -> tuple[MeshStorageError, bool]:
+    """Translate an error raised in a unit of work, and return it with a flag that says whether the connection is lost.
+
+    Args:
+        error: The error raised by the driver, SQLAlchemy or a validation check.
+        statement: The statement that was executed, if known.
+        read_only: Whether the unit of work is read-only, in which case the server is expected to reject writes.
+        connected: Whether psycopg still considers the connection open.
+        silent: Whether the connection was closed because the server did not respond.
+        timed_out: Whether the timeout of the unit of work has expired.
+        was_prepared: Whether the connection had prepared the statement successfully in an earlier call.
+    """
+    if was_prepared and isinstance(error, psycopg.Error) and _has_outdated_parameter_types(error):
+        # The pool's other connections have also prepared the outdated statement, so all connections are replaced.
+        message = "a type was replaced after this connection prepared its statements; retry on a new connection"
+        return UnavailableError(message, sqlstate=error.sqlstate), True
+    translated = translate(error)
+    if translated.sqlstate == _READ_ONLY_SQL_TRANSACTION:
+        if not read_only:
+            return translated, True
+        refused = InvalidInputError("this unit of work is read-only", field="read_only", sqlstate=translated.sqlstate)
+        return refused, False
+    if (
+        isinstance(statement, Statement)
+        and statement.is_callers
+        and (rejected := _criteria_error(translated, statement))
+    ):
+        return rejected, False
+    if translated.sqlstate == _QUERY_CANCELED and timed_out:
+        tables = statement.tables if isinstance(statement, Statement) else ()
+        message = f"the unit of work exceeded its timeout{waited_for(error, tables)}"
+        translated = StorageTimeoutError(message, sqlstate=translated.sqlstate)
+    if is_stale_prepared_statement(translated):
+        return translated, True
+    if connected:
+        return translated, False
+    if silent and timed_out and not isinstance(translated, StorageTimeoutError):
+        message = "the server did not respond within the timeout of the unit of work"
+        return StorageTimeoutError(message, retryable=True), True
+    if not isinstance(translated, (UnavailableError, StorageTimeoutError)):
+        translated = UnavailableError(sqlstate=translated.sqlstate)
+    return translated, True
+
+
+def _criteria_error(error: MeshStorageError, statement: Statement) -> InvalidInputError | None:
+    """Return an `InvalidInputError` for `criteria` if the server rejected the caller's SQL expressions or values."""
+    if error.sqlstate in _EXPRESSION_ERRORS:
+        problem = "an expression does not match the types of its columns"
+    elif (error.sqlstate or "").startswith("22") and not statement.writes:
+        problem = "an expression has a value that is invalid for its type"
+    else:
+        return None
+    return InvalidInputError(f"{problem}: {str(error).partition('. ')[2]}", field="criteria", sqlstate=error.sqlstate)
+
+
+def _has_outdated_parameter_types(error: psycopg.Error) -> bool:
+    """Return whether a prepared statement failed because its originally inferred parameter types are outdated.
+
+    A type mismatch error qualifies only if it points to a location in the SQL text. A type mismatch error without a
+    location was raised during execution.
+    """
+    if error.sqlstate in _TYPE_MISMATCH:
+        return error.diag.statement_position is not None
+    return error.sqlstate == INTERNAL_ERROR and error.diag.source_function in _TYPE_LOOKUPS
+
+
+def failed_before(failure: MeshStorageError) -> MeshStorageError:
+    """Return the error for a call made after an earlier call failed. Raise the error with `from failure`."""
+    return MeshStorageError(
+        "an earlier call in this unit of work failed, so its transaction is aborted; roll back, or use "
+        "a savepoint() around calls that may fail",
+        retryable=failure.retryable,
+    )
+
+
+def not_committed(failure: MeshStorageError) -> MeshStorageError:
+    """Return the error for a commit attempted after a failed call. Raise the error with `from failure`."""
+    return MeshStorageError(
+        "rolled back, not committed: an earlier call in this unit of work failed; let its error leave the unit of "
+        "work, or catch it outside a savepoint()",
+        sqlstate=failure.sqlstate,
+        constraint=failure.constraint,
+        retryable=failure.retryable,
+    )
+
+
+def of_commit(error: BaseException, *, unreplicated: bool, is_lost: bool) -> MeshStorageError:
+    """Return the error for a failed COMMIT, with `committed` indicating whether the transaction may have committed."""
+    if not isinstance(error, MeshStorageError):
+        return UnavailableError("the commit was interrupted", committed="unknown")
+    if unreplicated:
+        return committed_locally(error)
+    if is_lost or error.sqlstate == INTERNAL_ERROR:
+        error.committed = "unknown"
+    return error
+
+
+def is_rejected(error: MeshStorageError) -> bool:
+    """Return whether an error proves that the server rolled back the failed statement.
+
+    An error without a SQLSTATE proves nothing, because the driver also raises errors while it decodes a result.
+    """
+    cause = error.__cause__
+    if isinstance(cause, psycopg.Error) and "mesh_guard_shards" in (cause.diag.context or ""):
+        return True  # The guard precedes the write. Citus reports an internal error if its shard has just been split.
+    return error.sqlstate is not None and not error.sqlstate.startswith(_UNKNOWN_OUTCOME)
+
+
+def has_met_hidden_row(error: MeshStorageError) -> bool:
+    """Return whether an upsert failed on a row that a policy hides. Some servers first test its WHERE clause."""
+    cause = error.__cause__
+    return isinstance(cause, psycopg.errors.InsufficientPrivilege) and "USING" in (cause.diag.message_primary or "")
+
+
+def committed_locally(error: MeshStorageError | None) -> MeshStorageError:
+    """Return the error for a commit whose wait for the synchronous standby was canceled."""
+    kind = StorageTimeoutError if error is None else type(error)
+    return kind(
+        "committed on this server, but perhaps not on the synchronous standby: the wait was cancelled; do not "
+        "retry, but check for the data after a failover",
+        sqlstate=None if error is None else error.sqlstate,
+        retryable=False,
+        committed="locally",
+    )
+
+
+def with_outcome(error: Exception, outcome: Committed) -> MeshStorageError:
+    """Return the error to raise for a call whose write may have committed."""
+    if not isinstance(error, MeshStorageError):  # For example, a TypeDecorator failed on a returned value.
+        message = f"the call failed with {type(error).__name__} after its write was sent; check whether it was stored"
+        return MeshStorageError(message, committed=outcome)
+    if outcome == "locally":
+        return committed_locally(error)
+    if error.committed == "no":
+        error.committed = outcome
+    return error

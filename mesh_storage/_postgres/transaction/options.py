@@ -1,0 +1,122 @@
+"""Transaction options: the parameters of `begin()`, and their SQL."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Literal, NamedTuple, get_args
+
+from mesh_storage._postgres.transaction.fence import Fence
+from mesh_storage._util.flags import flag_error
+from mesh_storage.errors import InvalidInputError, StorageTimeoutError
+
+_RESOLUTION_S = 0.001
+
+Isolation = Literal["read committed", "repeatable read", "serializable"]
+"""The isolation levels (PostgreSQL manual, 13.2)."""
+Durability = Literal["strict", "relaxed"]
+"""Whether `commit()` waits for the commit to reach the disk (`strict`) or returns earlier (`relaxed`)."""
+
+_ISOLATIONS = (None, *get_args(Isolation))
+
+
+class TransactionOptions(NamedTuple):
+    """The options of a transaction (PostgreSQL manual, SET TRANSACTION), its durability and its timeout."""
+
+    read_only: bool = False
+    isolation: Isolation | None = None
+    durability: Durability = "strict"
+    timeout: float | None = None
+    """Timeout in seconds for the whole unit of work."""
+    position: bool = False
+    """Whether to fetch the WAL position after each commit."""
+    autocommit: bool = False
+    """Whether statements run in autocommit mode until an operation needs an explicit transaction.
+
+    In autocommit mode, each statement takes one round trip.
+    """
+    fence: Fence | None = None
+    """The lease that must be held at each commit."""
+    overflow: bool = False
+    """Whether the transaction is background work that is excluded from metrics.
+
+    Such a transaction opens an extra connection instead of waiting for a pooled connection.
+    """
+
+    def check(self) -> None:
+        if not isinstance(self.read_only, bool):
+            raise flag_error("read_only", self.read_only)
+        if self.isolation not in _ISOLATIONS:
+            raise InvalidInputError(
+                "isolation must be 'read committed', 'repeatable read' or 'serializable'", field="isolation"
+            )
+        if self.durability not in ("strict", "relaxed"):
+            raise InvalidInputError("durability must be 'strict' or 'relaxed'", field="durability")
+        if not isinstance(self.position, bool):
+            raise flag_error("position", self.position)
+        if self.fence is not None and self.read_only:
+            raise InvalidInputError(
+                "lease cannot be combined with read_only=True, because a lease only fences writes", field="lease"
+            )
+
+    def with_execution_options(self, given: Mapping[str, Any]) -> TransactionOptions:
+        """Apply the SQLAlchemy execution options that a listener has set. The caller's isolation level wins."""
+        if not given:
+            return self
+        level = given.get("isolation_level", "").lower().replace("_", " ")
+        return self._replace(
+            isolation=self.isolation or (level if level in _ISOLATIONS else None),
+            read_only=self.read_only or bool(given.get("postgresql_readonly")),
+        )
+
+    def after(self, seconds: float) -> TransactionOptions:
+        """Return the options with the part of the timeout that remains after this time.
+
+        Raises:
+            StorageTimeoutError: No time remains.
+        """
+        if self.timeout is None or seconds < _RESOLUTION_S / 2:
+            return self
+        if seconds >= self.timeout:
+            raise StorageTimeoutError("the unit of work exceeded its timeout")
+        return self._replace(timeout=max(_RESOLUTION_S, round(self.timeout - seconds, 3)))
+
+    def check_writable(self) -> None:
+        if self.read_only:
+            raise InvalidInputError("this unit of work is read-only", field="read_only")
+
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether all statements in the transaction use the same snapshot (PostgreSQL manual, 13.2.2)."""
+        return self.isolation in ("repeatable read", "serializable")
+
+
+@cache
+def build_begin(level: Isolation | None, *, read_only: bool) -> tuple[bytes, ...]:
+    mode = " READ ONLY" if read_only else ""
+    return (f"BEGIN ISOLATION LEVEL {level or 'read committed'}{mode}".encode(),)
+
+
+READ_WRITE = TransactionOptions()
+READ_ONLY = TransactionOptions(read_only=True)
+BEGIN_READ_WRITE = build_begin(None, read_only=False)
+BEGIN_READ_ONLY = build_begin(None, read_only=True)
+COMMIT: dict[Durability, bytes] = {"strict": b"COMMIT", "relaxed": b"SET LOCAL synchronous_commit = off; COMMIT"}
+"""The SQL for a commit, keyed by durability."""
+COMMIT_ON_CITUS = (
+    b"DO $$ BEGIN PERFORM set_config('client_min_messages', 'notice', true);"
+    b" IF pg_current_xact_id_if_assigned() IS NOT NULL AND to_regproc('mesh_require_two_phases') IS NOT NULL"
+    b" THEN PERFORM mesh_require_two_phases(); END IF; END $$; COMMIT"
+)
+"""The commit of a distributed database. It has two phases if the coordinator has written to any table.
+
+It is never relaxed, because the coordinator could then lose its part after the workers have committed theirs. It must
+contain no SET LOCAL, because Citus may then pass the whole string on to the workers, including the COMMIT.
+"""
+NOTICES = b"SET LOCAL client_min_messages = notice"
+"""Statement that resets `client_min_messages`, so that the client receives any warnings from the COMMIT.
+
+The statement is sent before the COMMIT if a session may have changed `client_min_messages`.
+"""
+RELAX_ONE = b"SELECT set_config('synchronous_commit', 'off', true)"
+"""Disables synchronous commit for one autocommit statement. SET LOCAL would emit a warning outside a BEGIN block."""

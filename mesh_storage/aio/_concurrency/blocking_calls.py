@@ -1,0 +1,110 @@
+"""Run long blocking operations (opening a storage, backups) in a thread, off the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._util import platforms
+from mesh_storage.aio._concurrency.primitives import shielded_result
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.settings import Settings
+from mesh_storage.sync._concurrency import blocking_calls
+
+if TYPE_CHECKING:  # These are not imported at run time, so that the backup package is loaded only when needed.
+    from mesh_storage.aio.storage import AsyncMeshStorage
+    from mesh_storage.backup import Progress, Report
+
+T = TypeVar("T")
+
+
+class AsyncOpening:
+    """The result of `AsyncMeshStorage.open`. Use it with `await` or `async with`."""
+
+    def __init__(self, settings: Settings, make: Callable[[Server], AsyncMeshStorage]) -> None:
+        self._settings = settings
+        self._make = make
+
+    def __await__(self) -> Generator[object, None, AsyncMeshStorage]:
+        """Open the storage. The caller must close it."""
+        return self._open().__await__()
+
+    async def __aenter__(self) -> AsyncMeshStorage:
+        self._storage = await self._open()
+        return self._storage
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._storage.close()
+
+    async def _open(self) -> AsyncMeshStorage:
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            raise MeshStorageError(
+                "AsyncMeshStorage needs a running asyncio event loop; under trio, use MeshStorage in threads"
+            ) from None
+        platforms.check_event_loop(loop)
+        ready = Future[Server]()
+        try:
+            await asyncio.to_thread(blocking_calls.open_storage, self._settings, ready.set_result)
+        except asyncio.CancelledError:  # Close the server in a thread, either now or as soon as it has started.
+            loop.run_in_executor(None, ready.add_done_callback, _close)
+            raise
+        return self._make(ready.result())
+
+
+open_storage = AsyncOpening
+
+
+def lazy_class(storage_class: type[T]) -> type[T]:
+    """Return the class of a lazy storage. Awaiting the result of `open` is optional then, but must still work."""
+
+    def __await__(storage: T) -> Generator[object, None, T]:  # noqa: N807 - a method of the new class
+        yield from ()
+        return storage
+
+    return cast("type[T]", type(storage_class.__name__, (storage_class,), {"__await__": __await__}))
+
+
+def _close(ready: Future[Server]) -> None:
+    ready.result().close()
+
+
+async def run_with_progress(work: Callable[[Report], T], progress: Report | None) -> T:
+    """Run `work` in a thread and forward its progress reports. An exception raised by `progress` stops the work.
+
+    If the calling task is cancelled, `work` is stopped at its next progress report. This function then waits for `work`
+    to end, so that the thread does not keep running unnoticed.
+    """
+    from mesh_storage.backup import checked_report
+
+    call = checked_report(progress)
+    loop = asyncio.get_running_loop()
+    cancelled = threading.Event()
+
+    async def pass_on(step: Progress) -> None:
+        call(step)
+
+    def report(step: Progress) -> None:
+        if cancelled.is_set():
+            raise asyncio.CancelledError
+        if progress is not None:
+            asyncio.run_coroutine_threadsafe(pass_on(step), loop).result()
+
+    working = asyncio.ensure_future(asyncio.to_thread(work, report))
+    try:
+        return await shielded_result(working)
+    except asyncio.CancelledError:
+        cancelled.set()
+        while not working.done():
+            # Ignore further cancellations, because the work is already stopping.
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([working])
+        if not working.cancelled():
+            working.exception()  # Mark the exception as retrieved, so that asyncio does not log it.
+        raise

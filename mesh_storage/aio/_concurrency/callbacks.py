@@ -1,0 +1,51 @@
+"""Validate and call the coroutine functions passed to `run` and `consume`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from concurrent import futures
+from typing import ParamSpec, TypeVar
+
+from mesh_storage._util.callbacks import check_arguments, check_function, is_function
+from mesh_storage.errors import InvalidInputError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def check_work(field: str, function: object) -> None:
+    """Validate a callback, which may be a coroutine function or a plain function that returns an awaitable."""
+    check_function(field, function, "a coroutine function (async def)")
+
+
+def check_handler(handle: Callable[..., object]) -> None:
+    """Check that the handler is a coroutine function (possibly decorated) before any delivery is claimed."""
+    check_work("handle", handle)
+    if not any(is_function(inspect.iscoroutinefunction, candidate) for candidate in (handle, inspect.unwrap(handle))):
+        raise InvalidInputError("handle must be a coroutine function (async def)", field="handle")
+    check_arguments("handle", handle, "uow", "delivery")
+
+
+async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    working = work(*args, **kwargs)
+    if not inspect.isawaitable(working):
+        raise InvalidInputError("work must be a coroutine function (async def)", field="work")
+    return await working
+
+
+async def call_handler(handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a delivery handler. If the handler awaits a cancelled future, report that as an ordinary handler error."""
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    before = task.cancelling()
+    working = handle(*args, **kwargs)
+    if not inspect.isawaitable(working):  # A decorator returned a value that is not awaitable.
+        raise InvalidInputError("handle must be a coroutine function, but it returned a value that is not awaitable")
+    try:
+        return await working
+    except asyncio.CancelledError as error:
+        if task.cancelling() > before:
+            raise
+        raise futures.CancelledError("the handler awaited a task or future that was cancelled") from error

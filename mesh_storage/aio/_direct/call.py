@@ -1,0 +1,137 @@
+"""The state of one batchable direct call, which the caller shares with the background task that sends its batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from copy import copy
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+from mesh_storage._features.batching.operation import Operation
+from mesh_storage._features.call_modes import CallMode, call_mode
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._postgres.statement import Row
+from mesh_storage._util.clock import now
+from mesh_storage.aio._concurrency.primitives import AsyncSignal
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.errors import MeshStorageError
+
+Outcome = Row | MeshStorageError | Literal["separate", "locked", "sharded", "unblocked"]
+"""The outcome of a batched call: its row, its error, or the reason why the caller must continue by itself."""
+CallState = Literal["running", "blocked", "queued", "sent"]
+"""The states of a call, which docs/architecture.md describes."""
+
+
+class SharedFailure(NamedTuple):
+    """A timeout or outage that the waiting calls for the same key would meet too, one after another."""
+
+    error: MeshStorageError
+    arrived_before: float
+    is_overload: bool = False
+
+
+class Target(NamedTuple):
+    """A repository that direct calls can use."""
+
+    name: str
+    """The name in telemetry, which is an attribute name such as `state`, or the table of a model."""
+    model: ModelInfo[Any] | None
+    """The model, if the repository comes from `repository(Model)`."""
+    select: Callable[[AsyncUnitOfWork], Any]
+    """Returns the repository of a unit of work."""
+    kind: type
+    """The repository's class."""
+
+    def mode(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallMode:
+        """Return the kind of transaction that a call of one of the repository's methods needs."""
+        return call_mode(getattr(self.kind, method), args, kwargs)
+
+
+@dataclass(slots=True)
+class MethodCall:
+    """A call of a method that is never batched."""
+
+    repository: Target
+    method: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+    def __call__(self, uow: AsyncUnitOfWork) -> Any:
+        """Call the repository method in a unit of work."""
+        return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)
+
+
+class AsyncCall(AsyncSignal):
+    """One call of a batchable method, and the signal that its caller waits for. The batcher's lock protects its state.
+
+    The class is flat and has slots, because each object of a waiting call adds to the garbage collector's work.
+    """
+
+    __slots__ = (
+        "args", "deadline", "has_key", "is_done", "is_listed", "is_long_poll", "item", "key", "kind", "kwargs",
+        "method", "operation", "outcome", "repository", "shared_failure", "state", "waiting_since",
+    )  # fmt: skip
+
+    kind: Hashable
+    """Identifies the queue whose batches the call may join, or None."""
+    waiting_since: float
+
+    def __init__(
+        self,
+        repository: Target,
+        method: str,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        binding: tuple[Operation, Hashable, Any],
+    ) -> None:
+        self.repository = repository
+        self.method = method
+        self.args = args
+        self.kwargs = kwargs
+        self.operation, self.key, self.item = binding
+        self.outcome: Outcome | None = None
+        self.deadline: float | None = None
+        """The time at which the current attempt times out, from `clock.now()`."""
+        self.state: CallState = "running"
+        self.is_done = False
+        """Whether the caller has returned or raised.
+
+        KeyboardInterrupt can skip a caller's cleanup, but not this assignment. Every collection of calls therefore
+        drops the calls that are done.
+        """
+        self.has_key = False
+        """Whether all earlier calls with the same ordering key have finished."""
+        self.is_listed = False
+        """Whether the call has its place among the calls with the same ordering key."""
+        self.is_long_poll = False
+        self.shared_failure: SharedFailure | None = None
+        """The failure of other calls with which this call is rejected. Retrying it at once would be pointless."""
+
+    def wait_as(self, state: CallState) -> None:
+        """Prepare for the caller to wait."""
+        self.arm()
+        self.outcome = None
+        self.waiting_since = now()
+        self.state = state
+
+    def finish(self, outcome: Outcome) -> None:
+        """Hand the call back to its caller."""
+        self.outcome = outcome
+        self.state = "running"
+        self.give()
+
+    @property
+    def mode(self) -> CallMode:
+        """The kind of transaction that the call needs if it runs separately."""
+        return self.repository.mode(self.method, self.args, self.kwargs) if self.operation.writes else CallMode.READ
+
+    def __call__(self, uow: AsyncUnitOfWork) -> Any:
+        """Call the repository method in a unit of work."""
+        return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)
+
+
+def copy_error(error: MeshStorageError) -> MeshStorageError:
+    """Return a copy of an error for one caller, because raising an error changes its traceback."""
+    copied = copy(error)
+    copied.__cause__ = error.__cause__
+    return copied

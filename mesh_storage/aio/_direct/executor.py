@@ -1,0 +1,247 @@
+"""Run one direct call in a separate transaction, retry it, and report whether a failed call has committed."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, TypeVar
+
+from mesh_storage._citus.call_routing import SHARDED_REPOSITORIES, find_worker
+from mesh_storage._features.call_modes import CallMode, is_idempotent
+from mesh_storage._postgres.connect.client_timeouts import check_open
+from mesh_storage._postgres.replication.routing import ReplicaRequirements
+from mesh_storage._postgres.transaction.error_mapping import with_outcome
+from mesh_storage._postgres.transaction.options import Durability, TransactionOptions
+from mesh_storage._postgres.transaction.retry import Retry
+from mesh_storage._util.clock import now
+from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
+from mesh_storage.aio._citus.shards import load_shard_map
+from mesh_storage.aio._direct.batcher import AsyncBatcher
+from mesh_storage.aio._direct.call import AsyncCall, MethodCall
+from mesh_storage.aio._direct.shared import AsyncSharedState
+from mesh_storage.aio._lifecycle.unit_of_work_context import CALLERS_UNIT, AsyncUnitOfWorkContext
+from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
+from mesh_storage.aio._postgres.transaction import NO_CONNECTION, AsyncTransaction
+from mesh_storage.aio.lease import AsyncLease
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
+
+T = TypeVar("T")
+Work = Callable[[AsyncUnitOfWork], Awaitable[T]]
+
+_ATTEMPTS = 5
+_MAX_CALLS_FOR_RETRY = 10_000
+
+
+class CallOptions(NamedTuple):
+    """The arguments of `with_options`."""
+
+    timeout: Duration | None = None
+    durability: Durability = "strict"
+    replica: bool = False
+    max_lag: Duration | None = None
+    lease: AsyncLease | None = None
+    within: Duration | None = None
+
+
+class AsyncCallExecutor:
+    """Executes the direct calls of one storage with one set of options."""
+
+    def __init__(self, shared: AsyncSharedState, options: CallOptions) -> None:
+        """Validate the options.
+
+        Raises:
+            InvalidInputError: An option is invalid.
+        """
+        self.shared = shared
+        self.options = options
+        self.batcher = shared.batcher if options.lease is None and not options.replica else None
+        """The batcher, or None if calls with these options are never batched."""
+        seconds = None if options.timeout is None else check_seconds("timeout", options.timeout, YEAR_S)
+        base = TransactionOptions(durability=options.durability, timeout=seconds)
+        base.check()
+        self.within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
+        if options.lease is not None and not hasattr(options.lease, "fence"):
+            raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
+        # A lease is checked by the COMMIT. An autocommit write that has timed out could run after its own retry.
+        autocommit = options.lease is None and (self.within is None or seconds is None)
+        self._options = base._replace(autocommit=autocommit)
+        self._by_mode = {
+            CallMode.READ: base._replace(read_only=True),
+            CallMode.AUTOCOMMIT: self._options,
+            CallMode.TRANSACTION: base,
+        }
+        ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
+
+    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901 - function calls would slow down this hot path
+        """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
+
+        If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
+        """
+        in_flight = self.shared.in_flight
+        caller = in_flight.new_caller()
+        failure = None
+        call: Any = work
+        if (unit := CALLERS_UNIT.get()) is not None and (mode or call.mode) is not CallMode.READ:
+            unit.note_direct_write(self.shared.pool)
+        batcher = self.batcher
+        batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None
+        options = self._options
+        retry = None if self.within is None else Retry(None, _ATTEMPTS, self.within, options.timeout)
+        try:
+            in_flight.add(caller)
+            if in_flight.is_closing:
+                check_open(closed=True)
+            while True:
+                if retry is not None:
+                    options = TransactionOptions(
+                        durability=options.durability, timeout=retry.timeout(), autocommit=options.autocommit
+                    )
+                try:
+                    if batcher is None:
+                        context = self._context(storage, mode or call.mode, retry)
+                        if self.shared.pool.is_distributed:
+                            return await self._attempt_on_worker(context, work, options.timeout)
+                        return await _attempt(context, work)
+                    if self.shared.pool.observer is not None:
+                        return await self._attempt_with_telemetry(batcher, call, options, retry)  # type: ignore[no-any-return]
+                    return await batcher.attempt(call, options, self._separately)  # type: ignore[no-any-return]
+                except MeshStorageError as error:
+                    retry = retry or Retry(None, _ATTEMPTS, None, options.timeout)
+                    if (delay := retry.pause(error, may_retry=self._may_retry(call, error))) is None:
+                        failure = None if batcher is None else batcher.failure_to_share(call, error)
+                        raise
+                await asyncio.sleep(delay)
+        finally:
+            if batcher is not None:
+                call.is_done = True
+            in_flight.remove(caller)
+            if batcher is not None:
+                batcher.leave(call, failure)
+
+    def _may_retry(self, call: Any, error: MeshStorageError) -> bool:
+        if isinstance(call, AsyncCall) and (call.is_long_poll or (call.shared_failure and self.within is None)):
+            return False
+        # With this many unfinished calls, retries would take all CPU time, and the process would never recover.
+        if self.within is not None and len(self.shared.in_flight.callers) > _MAX_CALLS_FOR_RETRY:
+            return False
+        if isinstance(call, AsyncCall) and call.shared_failure and call.shared_failure.is_overload:
+            return False
+        if self.within is None or self.shared.in_flight.is_closing:
+            return error.retryable and error.committed == "no"
+        if error.committed == "locally" or not (error.retryable or isinstance(error, StorageTimeoutError)):
+            return False
+        return error.committed == "no" or is_idempotent(
+            getattr(call.repository.kind, call.method), call.args, call.kwargs
+        )
+
+    async def _attempt_with_telemetry(
+        self, batcher: AsyncBatcher, call: AsyncCall, options: TransactionOptions, retry: Retry | None
+    ) -> Any:
+        """Make an attempt, with the same spans and durations as a unit of work that has one repository call."""
+        assert self.shared.pool.observer is not None, "telemetry is enabled"
+        unit = self.shared.pool.observer.begin(retry)
+        started = time.perf_counter()
+        operation = unit.operation(call.repository.name, call.method)
+        span = unit.start(operation, (), {})
+        failure = None
+        try:
+            return await batcher.attempt(call, options, self._separately)
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            operation.end(started, span, failure)
+            if failure is None or isinstance(failure, MeshStorageError) or call.state == "sent":
+                unit.note_commit(failure)
+            unit.end(failure)
+            del failure  # The error's traceback refers to this frame.
+
+    async def _separately(self, call: AsyncCall, lock_timeout_ms: int | None) -> Any:
+        """Run a batchable call without a batch, in the time that remains of its timeout."""
+        pool = self.shared.pool
+        options = self._by_mode[call.mode]
+        if call.deadline is not None:
+            options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
+        context = AsyncUnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
+        if pool.observer is not None:
+            context.is_observed = False  # `_attempt_with_telemetry` has already started the call's spans.
+            pool.observer.count_batch(call.operation.name, 1)
+        if lock_timeout_ms is None and pool.is_distributed:
+            return await self._attempt_on_worker(context, call, options.timeout)
+        if lock_timeout_ms is None:
+            return await _attempt(context, call)
+
+        def probe(uow: AsyncUnitOfWork) -> Any:
+            context.transaction.limit_lock_waits(lock_timeout_ms)
+            return call(uow)
+
+        return await _attempt(context, probe)
+
+    async def _attempt_on_worker(self, context: AsyncUnitOfWorkContext, work: Work[T], timeout: float | None) -> T:
+        """Make an unbatched attempt in a distributed database, within its worker's share of the pool."""
+        started = now()
+        worker = await self._find_worker(work, timeout)
+        if worker is None:
+            return await _attempt(context, work)
+        async with self.shared.worker_slots.hold(worker, timeout):
+            context.shorten_timeout(now() - started)
+            return await _attempt(context, work)
+
+    async def _find_worker(self, call: object, timeout: float | None) -> int | None:
+        if not isinstance(call, (AsyncCall, MethodCall)) or call.repository.name not in SHARDED_REPOSITORIES:
+            return None
+        pool = self.shared.pool
+        shard_map = pool.shard_map
+        if now() >= pool.shard_map_expires_at:
+            async with await pool.acquire(TransactionOptions(read_only=True, timeout=timeout)) as transaction:
+                shard_map = await load_shard_map(transaction)
+        if shard_map is None or call.repository.model is not None:
+            return None
+        method = getattr(call.repository.kind, call.method)
+        return find_worker(shard_map, call.repository.name, method, call.args, call.kwargs)
+
+    def unconnected(self) -> AsyncUnitOfWork:
+        """Return a unit of work without a connection, for reading repository attributes that need no statement."""
+        return AsyncUnitOfWork(AsyncTransaction(self.shared.pool, NO_CONNECTION, self._by_mode[CallMode.READ]), None)
+
+    def _context(self, storage: object, mode: CallMode, retry: Retry | None) -> AsyncUnitOfWorkContext:
+        options = self.options
+        transaction_options = self._by_mode[mode]
+        if retry is not None:
+            transaction_options = transaction_options._replace(timeout=retry.timeout())
+        if not transaction_options.read_only:
+            if options.replica:
+                raise InvalidInputError(
+                    "a view with replica=True cannot write; call this method on the storage", field="replica"
+                )
+            if options.lease is not None:
+                transaction_options = transaction_options._replace(fence=options.lease.fence(storage))
+        context = AsyncUnitOfWorkContext(storage, self.shared.pool, transaction_options)
+        context.retry = retry
+        if options.replica:
+            wanted = ReplicaRequirements(True, None, options.max_lag)
+            context.reader = AsyncReplicaReader(self.shared.replicas, wanted, transaction_options)
+            context.reader.failed_before = retry is not None and retry.failures > 0
+        return context
+
+
+async def _attempt(context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
+    """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
+    context.call = work
+    async with context as uow:
+        try:
+            result = await work(uow)
+            if context.transaction.autocommitted != "no" and not context.transaction.is_idle():
+                await uow.commit()  # `claim` can begin a transaction after it has committed its leases.
+        except Exception as error:
+            outcome = context.transaction.autocommitted
+            if outcome == "no":
+                raise
+            failure = with_outcome(error, outcome)
+            context.note_commit(failure)
+            if failure is error:
+                raise
+            raise failure from error
+        return result

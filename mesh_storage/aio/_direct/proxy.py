@@ -1,0 +1,170 @@
+"""Build the repositories of a storage from the repository classes of a unit of work.
+
+A proxy class has the methods, signatures and docstrings of its repository class. Each method opens a unit of work, and
+calls the method of the same name there.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing
+from functools import cache, wraps
+from typing import Any, cast
+
+from mesh_storage._features.batching.deliveries import check_claim
+from mesh_storage._features.call_modes import CallMode
+from mesh_storage._features.messaging.types import LEASE, check_receivers, check_wait
+from mesh_storage._mapping import validation
+from mesh_storage._util.durations import Duration
+from mesh_storage.aio._direct.call import AsyncCall, MethodCall, Target
+from mesh_storage.aio._direct.claim import claim_once
+from mesh_storage.aio._direct.executor import AsyncCallExecutor
+from mesh_storage.aio._direct.long_poll import long_poll
+from mesh_storage.aio._direct.subscription import AsyncSubscription
+from mesh_storage.aio.repositories._instrumented import STREAMS
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import Node
+
+_DEFAULT_BATCH_SIZE = 1000
+_PAGE_METHODS = {"stream": "page", "stream_dead": "dead", "stream_results": "results"}
+
+
+class AsyncRepositoryProxy:
+    """The base class of all proxies."""
+
+    __slots__ = ("_executor", "_storage", "_target")
+
+    def __init__(self, storage: object, executor: AsyncCallExecutor, target: Target) -> None:
+        self._storage = storage
+        self._executor = executor
+        self._target = target
+
+    def _call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Start a call. In the async API, the caller awaits the result."""
+        executor = self._executor
+        target = self._target
+        batcher = executor.batcher
+        if batcher is not None and (bind := batcher.methods[target.model or target.name].get(method)) is not None:
+            try:
+                binding = bind(*args, **kwargs)
+            except (TypeError, InvalidInputError):  # The repository method accepts more arguments, or rejects these.
+                binding = None
+            if binding is not None:
+                call = AsyncCall(target, method, args, kwargs, binding)
+                if call.item is None:
+                    call.kwargs = _repeatable_values(kwargs)
+                return executor.run(self._storage, None, call)
+        args = tuple(map(_repeatable, args))
+        kwargs = _repeatable_values(kwargs)
+        work = MethodCall(target, method, args, kwargs)
+        return executor.run(self._storage, target.mode(method, args, kwargs), work)
+
+    def _claim(self, receiver: Any, limit: int, lease: Duration, max_attempts: int, wait: Duration | None) -> Any:
+        args = (receiver if type(receiver) is str else _repeatable(receiver), limit, lease, max_attempts)
+        if wait is not None and (seconds := check_wait(wait)):
+            return long_poll(self._storage, self._executor, self._target, args, seconds)
+        return claim_once(self._storage, self._executor, self._target, args, is_long_poll=False)
+
+    def _subscribe(self, receiver: Any, lease: Duration, max_attempts: int) -> AsyncSubscription:
+        args = (tuple(check_receivers("receiver", receiver)), *check_claim(1, lease, max_attempts))
+        return AsyncSubscription(self._storage, self._executor, self._target, args)
+
+    async def _stream(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], size: int
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the items of a stream by reading one page per call, so that no connection is held between pages."""
+        after = None
+        while True:
+            page = await self._call(method, args, {**kwargs, "after": after, "limit": size})
+            for item in page.items:
+                yield item
+            if (after := page.next) is None:
+                return
+
+    async def _with_state(self, args: tuple[Any, ...], kwargs: dict[str, Any], size: int) -> AsyncGenerator[Any, None]:
+        """Yield the items of `nodes.with_state` by reading one batch per call, in id order."""
+        after: list[Any] = []
+
+        async def read_batch(uow: AsyncUnitOfWork) -> list[Any]:
+            batch: list[Any] = []
+            async with aclosing(self._target.select(uow).with_state(*args, *after, **kwargs, batch_size=size)) as items:
+                async for item in items:
+                    batch.append(item)
+                    if len(batch) == size:
+                        break
+            return batch
+
+        while True:
+            batch = await self._executor.run(self._storage, CallMode.READ, read_batch)
+            after = [Node.id > node.id for node, _ in batch[-1:]]  # The caller may change the yielded nodes.
+            for item in batch:
+                yield item
+            if len(batch) < size:
+                return
+
+    def _group(self, name: str) -> AsyncRepositoryProxy:
+        def select(uow: AsyncUnitOfWork) -> Any:
+            return self._target.select(uow).group(name)
+
+        select(self._executor.unconnected())  # This call validates the name.
+        return type(self)(self._storage, self._executor, self._target._replace(select=select))
+
+    def _attribute(self, name: str) -> Any:
+        return getattr(self._target.select(self._executor.unconnected()), name)
+
+
+@cache
+def proxy_class(repository: type) -> type[AsyncRepositoryProxy]:
+    """Return the proxy class for a repository class."""
+    members = {name: _forward(name, member) for name, member in inspect.getmembers(repository) if name[0] != "_"}
+    namespace = {**members, "__doc__": repository.__doc__, "__slots__": ()}
+    return type(repository.__name__, (AsyncRepositoryProxy,), namespace)
+
+
+def _forward(name: str, member: Any) -> Any:
+    """Return the proxy's version of one public method or property."""
+    if isinstance(member, property):
+        return property(lambda proxy: proxy._attribute(name), doc=member.__doc__)  # noqa: SLF001 - a proxy's method
+
+    async def call(proxy: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await proxy._call(name, args, kwargs)  # noqa: SLF001 - a proxy's method
+
+    def iterate(proxy: Any, /, *args: Any, batch_size: int = _DEFAULT_BATCH_SIZE, **kwargs: Any) -> Any:
+        kwargs = _repeatable_values(kwargs)
+        # The repository's method validates its arguments immediately. Its generator is never started.
+        proxy._attribute(name)(*args, **kwargs, batch_size=batch_size)  # noqa: SLF001 - a proxy's method
+        if name in _PAGE_METHODS:
+            return proxy._stream(_PAGE_METHODS[name], args, kwargs, batch_size)  # noqa: SLF001 - a proxy's method
+        return proxy._with_state(args, kwargs, batch_size)  # noqa: SLF001 - a proxy's method
+
+    async def claim(
+        proxy: Any,
+        /,
+        receiver: Any,
+        *,
+        limit: int = 1,
+        lease: Duration = LEASE,
+        max_attempts: int = 10,
+        wait: Duration | None = None,
+    ) -> Any:
+        return await proxy._claim(receiver, limit, lease, max_attempts, wait)  # noqa: SLF001 - a proxy's method
+
+    def subscribe(proxy: Any, /, receiver: Any, *, lease: Duration = LEASE, max_attempts: int = 10) -> Any:
+        return proxy._subscribe(receiver, lease, max_attempts)  # noqa: SLF001 - a proxy's method
+
+    def group(proxy: Any, /, name: str) -> Any:
+        return proxy._group(name)  # noqa: SLF001 - a proxy's method
+
+    special: dict[str, Callable[..., Any]] = {"claim": claim, "subscribe": subscribe, "group": group}
+    return wraps(member)(special.get(name, iterate if name in STREAMS else call))
+
+
+def _repeatable_values(kwargs: dict[str, Any]) -> dict[str, Any]:
+    return {name: _repeatable(value) for name, value in kwargs.items()}
+
+
+def _repeatable(value: Any) -> Any:
+    """Return a list in place of an iterator, so that a retry sees the same items. Other values stay unchanged."""
+    return validation.many("an argument", cast("Iterator[object]", value)) if isinstance(value, Iterator) else value

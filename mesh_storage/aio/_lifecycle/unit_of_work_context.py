@@ -1,0 +1,212 @@
+"""The `with` block of a unit of work, which acquires a transaction from the pool and always releases it."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
+from functools import partial
+from types import TracebackType
+from typing import NoReturn
+
+from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS
+from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.retry import Retry
+from mesh_storage._util.call_sites import find_call_site, is_first_report
+from mesh_storage._util.clock import now
+from mesh_storage.aio._concurrency.primitives import current_owner
+from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
+from mesh_storage.aio._postgres.transaction import NO_CONNECTION, AsyncTransaction
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.errors import MeshStorageError
+
+logger = logging.getLogger("mesh_storage")
+
+CALLERS_UNIT: ContextVar[AsyncUnitOfWorkContext | None] = ContextVar("mesh_storage unit of work", default=None)
+"""The innermost writable unit of work that the application has open. Tasks and threads may inherit it."""
+
+
+class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
+    """The context manager of a unit of work. It is a class because generator-based ones are several times slower."""
+
+    reader: AsyncReplicaReader | None = None
+    """The replica selector, if the caller asked to read from a replica."""
+    retry: Retry | None = None
+    """The retry state, if this unit of work is an attempt of `run`."""
+    handler: object = None
+    """The consumer's handler, if this unit of work belongs to `consume`."""
+    call: object = None
+    """The direct call that this unit of work runs, if any."""
+    is_callers = False
+    """Whether the application opened this unit of work, and may write in it."""
+    owner: object = None
+    """The task or thread that made this the value of `CALLERS_UNIT`, until the block ends."""
+    _outer: AsyncUnitOfWorkContext | None = None
+    track_changes = False
+    is_lazy = False
+    """Whether the first statement acquires the connection, as in a Session. Otherwise, entering the block does."""
+    transaction_class = AsyncTransaction
+    """The class of a lazy transaction."""
+    is_observed = True
+    """Whether this unit of work starts its own span, if telemetry is enabled."""
+
+    # keywords are slower
+    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions, commits: bool = True) -> None:  # noqa: FBT001, FBT002
+        self._storage = storage  # This reference keeps the bundled server running.
+        self._pool = pool
+        self._options = options
+        self._commits = commits
+        self._is_open = False
+
+    async def __aenter__(self) -> AsyncUnitOfWork:
+        if self._is_open:
+            raise MeshStorageError(
+                "this unit of work is already open; call begin() or unit_of_work() again for another one"
+            )
+        self._started_at = now()
+        self._is_open = True
+        observer = self._pool.observer
+        self._telemetry = telemetry = (
+            None if observer is None or self._options.overflow or not self.is_observed else observer.begin(self.retry)
+        )
+        try:
+            if self.is_lazy:
+                if not self._pool.is_ready():
+                    await self._pool.make_ready(self._options.timeout)
+                transaction = self.transaction_class(self._pool, NO_CONNECTION, self._options)
+                transaction.is_waiting = True
+                transaction.opened_at = self._started_at
+                if self.reader is not None:
+                    transaction.acquire_replica = self.reader.acquire
+            else:
+                transaction = await (self.reader or self._pool).acquire(self._options)
+        except BaseException as error:
+            self._is_open = False
+            if telemetry is not None:
+                telemetry.end(error)
+            raise
+        self.transaction = transaction
+        self._uow = AsyncUnitOfWork(transaction, telemetry)
+        if self.track_changes:
+            transaction.tracks_changes = True
+        if self.is_callers or self.handler is not None:
+            transaction.reports_changes = not self.track_changes
+            transaction.handler = self.handler
+            outer = CALLERS_UNIT.get()
+            self.owner = current_owner()
+            self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
+            CALLERS_UNIT.set(self)
+        return self._uow
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        transaction = self.transaction
+        telemetry = self._telemetry
+        if self.owner is not None:
+            self.owner = None
+            CALLERS_UNIT.set(self._outer)  # `reset` would fail when FastAPI ends a dependency in another context.
+        try:
+            try:
+                if error is None and self._commits:
+                    transaction.is_ending = True
+                    await self._uow.commit()
+                elif error is not None or transaction.session is not None or transaction.connection.has_written:
+                    await self._leave_uncommitted(error)
+            finally:
+                self._is_open = False
+                if transaction.watcher is not None:
+                    transaction.watcher.close()
+                await transaction.checkout.pool.release(transaction)
+                seconds = now() - self._started_at
+                if 0 < self._pool.slow_s <= seconds and not self._options.overflow:
+                    calls = None if telemetry is None else telemetry.calls
+                    self._pool.slow_log.add(seconds, self._uow, calls, self.handler, self.call)
+        except BaseException as failure:
+            if telemetry is not None:
+                telemetry.end(failure)
+            raise
+        if telemetry is not None:
+            telemetry.end(error)
+
+    def shorten_timeout(self, seconds: float) -> None:
+        """Deduct time that the caller has waited before the block."""
+        if self._options.timeout is not None:
+            self._options = self._options._replace(timeout=max(0.001, round(self._options.timeout - seconds, 3)))
+
+    def note_commit(self, error: MeshStorageError) -> None:
+        """Report to telemetry that the unit of work failed after it may have committed a write."""
+        if self._telemetry is not None:
+            self._telemetry.note_commit(error)
+
+    def note_direct_write(self, pool: AsyncPool) -> None:
+        """Warn if the owner of this unit of work bypasses it. If it may only be reading, wait for a commit."""
+        if self._outer is not None:
+            self._outer.note_direct_write(pool)
+        if pool is not self._pool or self.owner != current_owner():
+            return
+        site = find_call_site()
+
+        def warn() -> None:
+            if is_first_report("direct_write", site):
+                logger.warning(
+                    "the direct call at %s commits on its own connection, although a unit of work is open. It is not "
+                    "rolled back with that unit of work, and may wait for its locks. Call the repository of `uow` "
+                    "instead of `storage`, or move the call out of the block",
+                    site,
+                    extra={"event": "direct_write", "called_at": site},
+                )
+
+        if self._has_changes() or (self.is_callers and self._commits):
+            warn()
+        elif self.is_callers:
+            self.transaction.warn_at_commit = warn
+
+    def _has_changes(self) -> bool:
+        session = self.transaction.session
+        is_pending = session is not None and bool(
+            session.new or session.deleted or any(map(session.is_modified, session.dirty))
+        )
+        return is_pending or self.transaction.connection.has_written
+
+    async def _leave_uncommitted(self, error: BaseException | None) -> None:
+        transaction = self.transaction
+        if error is None and transaction.session is not None and transaction.session.awaits_commit:
+            transaction.session.warn_of_missing_commit()
+        elif error is None and self._has_changes() and transaction.checkout.failure is None:
+            if is_first_report("uncommitted", site := find_call_site()):
+                logger.warning(
+                    "the unit of work at %s wrote but was not committed, so it was rolled back. Call uow.commit() or "
+                    "use storage.begin(), or call uow.rollback() if this is intended",
+                    site,
+                    extra={"event": "uncommitted", "called_at": site},
+                )
+        elif isinstance(error, DRIVER_ERRORS):  # These errors come from the caller's use of the session.
+            raise await transaction.note_failure(error) from error
+        # The block was interrupted by task cancellation or KeyboardInterrupt.
+        elif error is not None and not isinstance(error, Exception):
+            await transaction.after_interrupt()
+
+
+class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
+    """The unit of work of a handler that may wait for something else first. The slow log omits that time."""
+
+    is_lazy = True
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._started_at = self.transaction.connected_at or now()
+        await super().__aexit__(kind, error, traceback)
+
+
+def _not_opened(name: str, context: AsyncUnitOfWorkContext) -> NoReturn:
+    hint = f"open it in a with statement (`as uow`) and use uow.{name}"
+    raise AttributeError(f"{type(context).__name__!r} object has no attribute {name!r}: {hint}", name=name, obj=context)
+
+
+# Properties are used because a `__getattr__` method would slow down every attribute access.
+for _name in vars(AsyncUnitOfWork):
+    if not _name.startswith("_"):
+        setattr(AsyncUnitOfWorkContext, _name, property(partial(_not_opened, _name)))

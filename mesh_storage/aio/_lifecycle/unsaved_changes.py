@@ -1,0 +1,106 @@
+"""Warn when a unit of work that does not track changes commits without the changes of its objects."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from typing import Any
+
+from sqlalchemy.orm import RelationshipProperty
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.keyset import Listing
+from mesh_storage._mapping.listeners import READS
+from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.related_objects import list_related
+from mesh_storage._util.call_sites import count_occasion, find_call_site, find_definition, is_first_report, is_reported
+from mesh_storage.aio._postgres.savepoint import savepoint
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories._model_paths.choice import choose_path
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.models.change_watcher import ChangeWatcher
+from mesh_storage.models.inspection import public_name
+
+logger = logging.getLogger("mesh_storage")
+
+_Changes = list[tuple[Any, list[str]]]
+
+
+async def report_unsaved_changes(transaction: AsyncTransaction, watcher: ChangeWatcher) -> None:
+    """Log the changes that the coming commit does not store, once for each call site."""
+    changes = watcher.take_unsaved()
+    if not changes or transaction.checkout.failure is not None or transaction.savepoints:
+        return
+    site = find_definition(transaction.handler) or find_call_site()
+    if is_reported("unsaved_changes", site):
+        return
+    # A correct program may have deleted the rows, or stored the values in another way, such as `update_many`. Only the
+    # database knows. It is asked on the 1st, 2nd, 4th, ... occasion, so that such a program hardly pays for it.
+    if count_occasion(f"suspect {_list_fields(changes)}", site).bit_count() > 1:
+        return
+    try:
+        async with savepoint(transaction):  # The check must not make a commit fail.
+            changes = await _compare_with_rows(transaction, changes)
+    except MeshStorageError:
+        if transaction.checkout.failure is not None:
+            raise
+    if changes and is_first_report("unsaved_changes", site):
+        fields = _list_fields(changes)
+        logger.warning(
+            "the unit of work at %s commits without the changes of %s. Pass each changed object to its repository's "
+            "update(), or open the unit of work with track_changes=True",
+            site,
+            ", ".join(fields),
+            extra={"event": "unsaved_changes", "called_at": site, "attributes": fields},
+        )
+
+
+def _list_fields(changes: _Changes) -> list[str]:
+    return sorted({f"{type(entity).__name__}.{public_name(name)}" for entity, names in changes for name in names})
+
+
+async def _compare_with_rows(transaction: AsyncTransaction, changes: _Changes) -> _Changes:
+    """Return those changes that the database does not have, for the rows that still exist."""
+    by_model = defaultdict[ModelInfo[Any], _Changes](list)
+    for entity, names in changes:
+        by_model[model_of(entity.__class__)].append((entity, names))
+    unsaved: _Changes = []
+    for model, group in by_model.items():
+        changed = {name for _, names in group for name in names}
+        load = [
+            relationship
+            for relationship in model.mapper.relationships
+            if relationship.key in changed and relationship.lazy not in ("dynamic", "write_only")
+        ]
+        keys = [model.key_of(entity) for entity, _ in group]
+        listing = Listing(model, [model.has_any_key(keys)], None, is_paged=False)
+        found = await choose_path(transaction, model, READS, load).select(listing, load, None, False, is_ordered=False)
+        rows = {model.canonical_key(model.key_of(stored)): stored for stored in found}
+        for key, (entity, names) in zip(keys, group, strict=True):
+            stored = rows.get(model.canonical_key(key))
+            if stored is not None and (lost := [name for name in names if not _is_stored(entity, stored, name)]):
+                unsaved.append((entity, lost))
+    return unsaved
+
+
+def _is_stored(entity: Any, stored: Any, name: str) -> bool:
+    state = instance_state(entity)
+    attribute: Any = state.mapper.attrs[name]
+    if name not in stored.__dict__:
+        return False
+    if not isinstance(attribute, RelationshipProperty):
+        value = entity.__dict__.get(name)
+        return (
+            not is_sql(value.__class__)
+            and attribute.columns[0].type.compare_values(value, stored.__dict__[name]) is True
+        )
+    keys = {instance_state(related).key for related in list_related(stored.__dict__, state.mapper.relationships[name])}
+    history = state.attrs[name].history
+    added, kept, removed = (
+        [instance_state(related).key for related in part if related is not None] for part in history
+    )
+    # An object that was never stored has no key, but `Session.merge` may have stored a copy of it.
+    unexplained = keys.difference(added, kept, removed)
+    has_added = keys.issuperset(filter(None, added)) and added.count(None) <= len(unexplained)
+    return has_added and keys.isdisjoint({*removed} - {*added}) and (attribute.uselist or len(keys) == len(added))

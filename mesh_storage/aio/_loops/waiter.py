@@ -1,0 +1,76 @@
+"""Decide when a polling loop (a watch, mirror, lease or consumer) must query again, and sleep until then."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from datetime import datetime
+
+from mesh_storage._postgres.types.timestamps import MAX_TIME
+from mesh_storage._util import clock
+from mesh_storage.aio._postgres.commit_poller import PollResult
+from mesh_storage.aio._postgres.pool import AsyncPool
+
+_BUSY_THRESHOLD = 3
+_POLLS_SKIPPED_WHEN_BUSY = 15
+"""After 3 changed snapshots in a row, skip the next 15 polls, because polling saves no queries on a busy server."""
+
+
+class AsyncWaiter:
+    """Tells one polling loop, every `interval` seconds, whether it needs to run its query again."""
+
+    def __init__(self, pool: AsyncPool, interval: float) -> None:
+        self._pool = pool
+        self._interval = interval
+        self._result = PollResult(-math.inf)
+        self._valid_until: datetime | None = None
+        self._last_snapshot: str | None = None
+        self._consecutive_changes = self._polls_to_skip = 0
+
+    @property
+    def polled_at(self) -> float:
+        """The time of the last poll, from `clock.now()`."""
+        return self._result.polled_at
+
+    @property
+    def next_delay(self) -> float:
+        """Seconds until the next poll.
+
+        The delay starts at the last shared poll, so waiters with equal intervals wake together.
+        """
+        return max(0.0, self._result.polled_at + self._interval - clock.now())
+
+    async def should_query(self) -> bool:
+        """Return whether the caller's last result may be stale. Keeps returning True until `mark_valid` is called."""
+        until, self._valid_until = self._valid_until, None
+        if until is None or self._polls_to_skip or self._pool.closed:
+            self._result = PollResult(clock.now())
+            self._polls_to_skip = max(0, self._polls_to_skip - 1)
+            return True
+        self._result = result = await self._pool.commit_poller.poll(self._pool.acquire, self._interval / 2)
+        previous, self._last_snapshot = self._last_snapshot, result.snapshot
+        self._consecutive_changes = (
+            self._consecutive_changes + 1 if result.snapshot is None or result.snapshot != previous else 0
+        )
+        self._polls_to_skip = _POLLS_SKIPPED_WHEN_BUSY if self._consecutive_changes >= _BUSY_THRESHOLD else 0
+        if self._consecutive_changes or result.server_time >= until:
+            return True
+        self._valid_until = until
+        return False
+
+    def mark_valid(self, until: datetime | None = MAX_TIME) -> None:
+        """Record that the caller's last result is valid until the next commit, or until the server time `until`.
+
+        Pass None if it is unknown how long the result is valid.
+        """
+        self._valid_until = until
+
+
+async def interruptible_sleep(should_stop: Callable[[], bool], seconds: float, check_interval: float) -> None:
+    """Sleep for `seconds` or until `should_stop()` is true, checking every `check_interval` seconds."""
+    deadline = clock.now() + seconds
+    while (remaining := deadline - clock.now()) > 0:
+        await asyncio.sleep(min(remaining, check_interval))
+        if should_stop():
+            return

@@ -1,0 +1,561 @@
+"""A pooled connection, which sends statements directly through libpq and lives as long as its socket.
+
+Statements are prepared on the server and run without a cursor. A psycopg cursor rebuilds its adapters whenever
+the statement changes, and executing through SQLAlchemy costs several times the CPU of a read (docs/performance.md).
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import count
+from secrets import token_hex
+from typing import Any, cast
+
+import psycopg
+from psycopg import capabilities, errors
+from psycopg.abc import Buffer
+from psycopg.pq import ConnStatus, ExecStatus
+from psycopg.pq.abc import PGresult
+from sqlalchemy import Connection, Engine
+
+from mesh_storage._adapters.psycopg import arrays
+from mesh_storage._adapters.psycopg.large_sends import are_large, sending_in_blocking_mode
+from mesh_storage._adapters.psycopg.prepared import CAN_CLOSE, MAX_PREPARED, BoundStatement, Prepared, pipeline_result
+from mesh_storage._adapters.sqlalchemy import has_listeners
+from mesh_storage._adapters.sqlalchemy.listeners import ListenerTracker
+from mesh_storage._adapters.sqlalchemy.pool_entry import PoolEntry
+from mesh_storage._postgres import index_plans, sql_log
+from mesh_storage._postgres.replication.wal import ServerState
+from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
+from mesh_storage._postgres.transaction.options import BEGIN_READ_WRITE
+from mesh_storage._postgres.types import jsonb, timestamps
+from mesh_storage._util.clock import now
+from mesh_storage._util.platforms import LIBPQ_SPLITS_WRITES
+from mesh_storage.aio._concurrency.primitives import call_back, call_sqlalchemy
+from mesh_storage.aio._postgres.deadline_connection import ABORTED, ACTIVE, IDLE, AsyncDeadlineConnection
+from mesh_storage.aio._postgres.listener_events import AsyncListenerEvents
+
+logger = logging.getLogger("mesh_storage")
+
+_BAD = ConnStatus.BAD.value
+_ROWS = ExecStatus.TUPLES_OK.value
+_DONE = ExecStatus.COMMAND_OK.value
+_MAX_LIFETIME_S = 1800
+"""Connections are replaced at this age, so that a failover or an address change is eventually noticed."""
+_INSPECTION_LIFE_S = 60
+"""The time after which a connection looks for new application triggers, when it next prepares a statement."""
+_NAME = f"mesh_storage_{token_hex(4)}".encode()
+"""A random prefix for prepared statement names.
+
+The prefix avoids name collisions between clients behind a pooler that the settings do not declare.
+"""
+_numbers = count(1)
+_SETS = re.compile(r"\bset(_config)?\b", re.IGNORECASE)
+
+# These are the steps of DISCARD ALL (see the PostgreSQL manual), except that prepared statements and plans are kept.
+_RESET = b"""
+    CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; SELECT pg_advisory_unlock_all();
+    DISCARD TEMP; DISCARD SEQUENCES
+"""
+_RESET_WITH_PLANS = _RESET + b"; DISCARD PLANS"
+"""The reset after a SET, because a cached plan would outlast the settings that produced it.
+
+Discarding the plans after every session would double the CPU time of the server.
+"""
+
+
+class AsyncServerConnection(AsyncDeadlineConnection):
+    """A server connection that is reused by successive units of work."""
+
+    waits_at_limit = False  # The pool waits for an existing connection instead.
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.opened_at = now()
+        self.begin = b""  # Units of work send BEGIN themselves.
+        self.is_shared = False
+        """Whether the connection is shared with SQLAlchemy, so that the caller may execute SQL on it at any time."""
+        self.unreplicated = False
+        """Whether the server warned that a commit did not wait for a synchronous standby."""
+        self.affected = 0
+        """The number of rows affected by the last statement, if it returned no rows."""
+        self.is_distributed: bool | None = None
+        """Whether the database is distributed with Citus, or None until a repository has checked."""
+        self.state: ServerState | None = None
+        """The server's last known WAL position and role. Only units of work that read from replicas query them."""
+        self.limits: Row | None = None
+        """The session's transaction timeouts, or None until a unit of work with a timeout has queried them."""
+        self.failed_on_reuse: psycopg.Error | None = None
+        """The most recent error that occurred when an existing prepared statement was reused."""
+        self._statements: dict[Statement, Prepared] = {}
+        self._commands: dict[bytes, bytes] = {}
+        """The names under which the commands of the planner settings are prepared."""
+        self._index_plans: index_plans.IndexPlans | None = None
+        self._inspect_at = 0.0
+        self.is_withheld = False
+        """Whether a listener kept the last statement from autocommitting, by raising or by beginning a transaction."""
+        self.commit_sql = b"COMMIT"
+        """The SQL that `commit` sends."""
+        self.recorded_settings = self._initial_settings = list[tuple[Any, Any]]()
+        """The statements with which `connect` listeners have changed settings. They are repeated after a reset."""
+        self._result: PGresult | None = None
+        self._outdated: list[bytes] = []
+        """The names of prepared statements that still have to be closed on the server."""
+        self._prepared_count = 0
+        """The number of named prepared statements on the server."""
+        self._conventions: tuple[bytes | None, ...] = ()
+        """The client encoding and time zone that were in effect when the prepared statements' type adapters were built.
+        """
+
+    def __del__(self, *_: object) -> None:
+        """Do not warn about an open connection, because a storage may be dropped without being closed."""
+
+    async def take_over(
+        self, engine: Engine, entry: PoolEntry, listeners: ListenerTracker, response_timeout: float | None
+    ) -> None:
+        """Finish setting up a new connection, after `connect` listeners have added their adapters and settings."""
+        self.events = AsyncListenerEvents(self, engine, entry)
+        self._engine: Any = engine
+        self._listeners = listeners
+        self.recorded_settings = None
+        self.has_session_state = self.search_path_changed = False
+        self.response_timeout = response_timeout
+        self._is_pooled = self.prepare_threshold is None
+        self._cursor = self.cursor(binary=True)
+        timestamps.register(self._cursor)
+        jsonb.register(self._cursor)
+        arrays.register(self._cursor)
+        self.add_notice_handler(self._note_notice)
+        self._sync_encoding_and_zone()
+        recorded = self._initial_settings
+        self._initial_settings = [(query, values) for query, values in recorded if _SETS.search(str(query))]
+        if self._is_pooled:
+            return
+        try:
+            # A function may also have changed the role, and losing that role would bypass row-level security.
+            if recorded and listeners.has_connect_listeners():
+                role = await (await self.execute("SELECT current_setting('role')")).fetchone()
+                self._initial_settings.append(("SELECT set_config('role', %s, false)", role))
+            await self._inspect()
+        except BaseException:
+            await self.discard()
+            raise
+
+    async def _inspect(self) -> None:
+        self._index_plans = None
+        if (await self.command(index_plans.IS_NEEDED_AND_ALLOWED)).get_value(0, 0) == b"t":
+            result = await self.command(index_plans.INSPECT)
+            row = [(result.get_value(0, column) or b"").decode(errors="replace") for column in range(result.nfields)]
+            self._index_plans = index_plans.IndexPlans(*row)
+        self._inspect_at = now() + _INSPECTION_LIFE_S
+
+    @property
+    def sqlalchemy(self) -> Connection:
+        """The SQLAlchemy `Connection` that wraps this connection, as seen by sessions and event listeners."""
+        return self.events.sqlalchemy
+
+    def is_usable(self, lost_at: float) -> bool:
+        """Return whether the connection is open, is not too old, and was opened after the time `lost_at`.
+
+        The check needs no round trip. The server sends nothing on an idle connection, so a readable socket means a
+        fatal error or end of file.
+        """
+        opened_at = self.opened_at
+        return (
+            opened_at > lost_at
+            and self.pgconn.status != _BAD
+            and not self._poll.poll(0)
+            and now() - opened_at < _MAX_LIFETIME_S
+            # Before libpq 17, prepared statements can be freed only by replacing the connection.
+            and (CAN_CLOSE or self._prepared_count < MAX_PREPARED)
+        )
+
+    async def run(  # noqa: C901, PLR0912 - function calls would slow down this hot path
+        self,
+        statement: Statement,
+        parameters: Parameters | None,
+        before: Sequence[bytes],
+        is_announced: bool = False,  # noqa: FBT001, FBT002 - positional arguments are faster on this hot path
+    ) -> list[Row]:
+        """Execute the `before` commands and the statement in one round trip, and return the statement's rows.
+
+        `is_announced` means that the statement's events are being emitted already.
+
+        Raises:
+            psycopg.Error: The server rejected the statement, or the connection was lost.
+        """
+        engine = self._engine
+        has_own_listeners = has_listeners(self.events.sqlalchemy)
+        if (has_listeners(engine) or has_listeners(engine.dialect) or has_own_listeners) and not is_announced:
+            listeners = self._listeners.current()
+            if listeners.on_statement or has_own_listeners:
+                # A listener's SQL must share a transaction with the statement, or SET LOCAL would have no effect.
+                begin = b"; ".join(before if _begins(before) else BEGIN_READ_WRITE)
+                send = partial(self._run_announced, before)
+                self.is_withheld = True
+                return await call_sqlalchemy(self.events.execute, begin, listeners, statement, parameters, send)
+        # The encoding or time zone may have changed since the last statement. The caller or a listener may have set
+        # them, or a connection pooler may have switched to a different server session.
+        if self.is_shared or self._is_pooled or self.events.has_set_state or is_announced:
+            self._sync_encoding_and_zone()
+        prepared = self._statements.get(statement)
+        started = now()
+        if prepared is None or started >= prepared.outdated_at or self.search_path_changed:
+            if started >= self._inspect_at and statement.plan is not Plan.FREE:
+                await self._inspect()
+            prepared = self._new_prepared(statement)
+        transformer = prepared.transformer
+        values = prepared.dump(prepared.values(parameters), prepared.formats)
+        name = prepared.names.get(transformer.types)
+        after: Sequence[bytes] = ()
+        if (wrapping := prepared.wrapping) is not None:
+            autocommits = self.pgconn.transaction_status == IDLE and not _begins(before)
+            apply, after = wrapping.alone if autocommits else wrapping.in_transaction
+            before = (*before, *apply)
+            if wrapping.is_temporary:
+                prepared.count_forced_run()
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
+            for sql in before:
+                sql_log.log_statement(sql)
+            sql_log.log_statement(statement.sql, may_contain_values=statement.is_callers)
+            for sql in after:
+                sql_log.log_statement(sql)
+        if self.is_shared:
+            async with self.lock:
+                result = await self._run_in_pipeline(prepared, values, before, after)
+        elif before or name is None or (LIBPQ_SPLITS_WRITES and are_large(values)):
+            result = await self._run_in_pipeline(prepared, values, before, after)
+        else:
+            self.pgconn.send_query_prepared(name, values, transformer.formats, prepared.format)
+            result = await self.answer()
+        if wrapping is None:
+            prepared.took(now() - started)
+        self.affected = 0
+        if is_announced:
+            self._result = result
+        if result.status == _ROWS:
+            return prepared.load(result, is_announced)
+        if result.status == _DONE:
+            self.affected = result.command_tuples or 0
+            return []
+        if b"COMMIT" in after and self.pgconn.transaction_status == ABORTED:  # The caller expects autocommit mode.
+            await self.command(b"ROLLBACK")
+        raise self._failure(statement, result, was_prepared=name is not None)
+
+    def _failure(self, statement: Statement, result: PGresult, *, was_prepared: bool) -> psycopg.Error:
+        error = self._error_of(result)
+        if was_prepared:
+            self.failed_on_reuse = error
+            if statement.is_callers:  # The parameter types that the server inferred may be outdated.
+                self._forget(statement)
+        return error
+
+    def _run_announced(
+        self, before: Sequence[bytes], statement: Statement, parameters: Parameters
+    ) -> tuple[list[Row], PGresult | None]:
+        self.is_withheld = self.pgconn.transaction_status != IDLE
+        if self.is_withheld and _begins(before):  # A listener's SQL has begun the transaction.
+            before = before[1:]
+        self.begin = b""  # After a statement in autocommit mode, a listener's SQL must not leave a transaction open.
+        try:
+            return call_back(self.run(statement, parameters, before, True)), self._result
+        finally:
+            self._result = None
+
+    async def run_outside(self, query: Statement) -> list[Row]:
+        """Execute a query without parameters, and do not let a listener's SQL begin a transaction."""
+        send = partial(self._run_announced, ())
+        return await call_sqlalchemy(self.events.execute, b"", self._listeners.current(), query, None, send)
+
+    async def run_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
+        """Pipeline a statement for several sets of parameters. Listeners see one `executemany`."""
+        results: list[list[Row]] = []
+
+        async def execute(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
+            sql_log.log_statement(statement.sql)
+            # The cursor's own method would count the statement as a write of the application's session.
+            await psycopg.AsyncCursor[Row].executemany(self._cursor, statement.sql, parameter_sets, returning=True)
+            results.append(await self._cursor.fetchall())
+            while self._cursor.nextset():
+                results.append(await self._cursor.fetchall())
+            return [], None
+
+        def send(statement: Statement, parameter_sets: Any) -> tuple[list[Row], None]:
+            return call_back(execute(statement, parameter_sets))
+
+        await call_sqlalchemy(self.events.execute, b"", self._listeners.current(), statement, parameter_sets, send)
+        return results
+
+    def bind_prepared(self, steps: Sequence[Step]) -> list[BoundStatement] | None:
+        """Encode distinct statements for `run_together`. Return None if one needs `run`, to prepare or report it."""
+        if self._listeners.current().on_statement or sql_log.logger.isEnabledFor(logging.DEBUG):
+            return None
+        bound: list[BoundStatement] = []
+        for statement, parameters in steps:
+            prepared = self._statements.get(statement)
+            if prepared is None or now() >= prepared.outdated_at:
+                return None
+            values = prepared.dump(prepared.values(parameters), prepared.formats)
+            name = prepared.names.get(prepared.transformer.types)
+            if name is None or (LIBPQ_SPLITS_WRITES and are_large(values)):
+                return None
+            bound.append((prepared, name, values))
+        return bound
+
+    async def run_together(self, bound: list[BoundStatement], before: Sequence[bytes]) -> list[list[Row]]:
+        """Execute the `before` commands and the statements in one round trip, and therefore in one transaction."""
+        pgconn = self.pgconn
+        results: list[PGresult] = []
+        pgconn.enter_pipeline_mode()
+        try:
+            for sql in before:
+                pgconn.send_query_params(sql, None)
+            for prepared, name, values in bound:
+                pgconn.send_query_prepared(name, values, prepared.transformer.formats, prepared.format)
+            pgconn.pipeline_sync()
+            wait = self.wait if pgconn.flush() else self.wait_for_response
+            last, _ = await wait(pipeline_result(pgconn, results))
+        finally:
+            try:
+                pgconn.exit_pipeline_mode()
+            except psycopg.Error:  # The connection was lost, or the call was interrupted twice.
+                await self.close()
+        if last.status not in (_ROWS, _DONE):
+            raise self._error_of(last)
+        return [
+            prepared.load(result) if result.status == _ROWS else []
+            for (prepared, _, _), result in zip(bound, [*results[len(before) :], last], strict=True)
+        ]
+
+    async def stream(
+        self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
+    ) -> None:
+        """Execute a query and pass its rows to `take` in chunks of `size`, while the server keeps sending rows."""
+
+        def send(query: Statement, parameters: Parameters) -> tuple[list[Row], None]:
+            call_back(self._stream(query, parameters, take, size))  # type: ignore[func-returns-value, unused-ignore]
+            return [], None
+
+        await call_sqlalchemy(self.events.execute, b"", self._listeners.current(), query, parameters, send)
+
+    async def _stream(
+        self, query: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
+    ) -> None:
+        # Before libpq 17, only single-row mode is available.
+        chunk_size = size if capabilities.has_stream_chunked() else 1
+        part: list[Row] = []
+        before, after = wrapping.in_transaction if (wrapping := self._choose_wrapping(query)) else ((), ())
+        for sql in before:
+            await self.command(sql)
+        sql_log.log_statement(query.sql, may_contain_values=query.is_callers)
+        stream = self._cursor.stream(query.sql, parameters, binary=query.binary, size=chunk_size)
+        async with aclosing(cast(AsyncGenerator[Row, None], stream)) as rows:
+            try:
+                async for row in rows:
+                    part.append(row)
+                    if len(part) == size:
+                        take(part)
+                        part = []
+            # Cancel the query, because otherwise all remaining rows would have to be received.
+            except BaseException:
+                if self.pgconn.transaction_status == ACTIVE:
+                    await self.cancel_statement()
+                raise
+        for sql in after:
+            await self.command(sql)
+        if part:
+            take(part)
+
+    async def commit(self) -> None:
+        """Commit on behalf of SQLAlchemy or a listener."""
+        if self.pgconn.transaction_status == ABORTED:  # PostgreSQL would roll back without reporting an error.
+            raise errors.InFailedSqlTransaction
+        if self.pgconn.transaction_status != IDLE:
+            await self.command(self.commit_sql)
+
+    async def commit_and_reset(self, commit_sql: bytes) -> None:
+        """Commit, and reset the server session in one round trip. If only the reset fails, `unshare` repeats it."""
+        if self._is_pooled:
+            await self.command(commit_sql)
+            return
+        results: list[PGresult] = []
+        try:
+            await self.command(b"%b;%b" % (commit_sql, self._choose_reset()), results)
+        except psycopg.Error as error:
+            if self.closed or not any(result.command_status == b"COMMIT" for result in results):
+                raise
+            logger.debug("reset failed", exc_info=error)
+        else:
+            self.is_reset = True
+
+    def _choose_reset(self) -> bytes:
+        return _RESET_WITH_PLANS if self.has_session_state else _RESET
+
+    async def rollback(self) -> None:
+        if self.pgconn.transaction_status != IDLE:
+            sql_log.log_statement("ROLLBACK")
+        await super().rollback()
+
+    async def unshare(self, *, is_changed: bool) -> None:
+        """Stop sharing the connection with SQLAlchemy and reset its session state. Discard it if the reset fails."""
+        self.begin = b""
+        if is_changed and not self._is_pooled:
+            self.events.note_reset()
+            try:
+                if not self.is_reset:
+                    await self.command(self._choose_reset())
+                for query, parameters in self._initial_settings:
+                    await self.execute(query, parameters)
+            except psycopg.Error as error:
+                logger.debug("reset failed", exc_info=error)
+                await self.discard()
+        self.search_path_changed &= self.events.has_set_state
+        self.is_shared = self.has_session_state = self.is_reset = False
+        if self.closed or not self.events.forget_caller():
+            await self.discard()
+        else:
+            self._sync_encoding_and_zone()
+
+    async def discard(self) -> None:
+        """Close the connection permanently. An ORM session can still roll back its transaction on the client."""
+        await call_sqlalchemy(self.events.close)
+
+    def forget_prepared(self) -> None:
+        """Invalidate all prepared statements, so that each is prepared again on its next execution."""
+        for prepared in self._statements.values():
+            self._outdated += prepared.names.values()
+            prepared.names.clear()
+        self._statements.clear()
+        self._outdated += self._commands.values()
+        self._commands.clear()
+
+    def _new_prepared(self, statement: Statement) -> Prepared:
+        """Create and cache the entry for a statement that is not prepared yet. If the cache is full, clear it first."""
+        prepared = Prepared(statement, self._cursor, self._statements.get(statement))
+        prepared.wrapping = self._choose_wrapping(statement)
+        if self.search_path_changed or not statement.is_reused:
+            prepared.is_reused = False
+            return prepared
+        self._forget(statement)
+        if len(self._statements) >= MAX_PREPARED:
+            self.forget_prepared()
+        return self._statements.setdefault(statement, prepared)
+
+    def _choose_wrapping(self, statement: Statement) -> index_plans.Wrapping | None:
+        wrapping = None if self._index_plans is None else self._index_plans.choose(statement)
+        # Behind a pooler, no plan is cached, so each lookup is planned for the table's current size.
+        return None if wrapping and wrapping.is_temporary and self._is_pooled else wrapping
+
+    def _forget(self, statement: Statement) -> None:
+        if statement in self._statements:
+            self._outdated += self._statements.pop(statement).names.values()
+
+    def _sync_encoding_and_zone(self) -> None:
+        conventions = self.pgconn.parameter_status(b"client_encoding"), self.pgconn.parameter_status(b"TimeZone")
+        if conventions != self._conventions:
+            self._conventions = conventions
+            self.forget_prepared()
+
+    async def _run_in_pipeline(  # noqa: C901, PLR0912 - function calls would slow down this hot path
+        self, prepared: Prepared, values: Sequence[Buffer | None], before: Sequence[bytes], after: Sequence[bytes]
+    ) -> PGresult:
+        """Pipeline the statement with the commands around it, and return its result or the first error."""
+        pgconn = self.pgconn
+        types = prepared.transformer.types
+        formats = prepared.transformer.formats
+        name = prepared.names.get(types)
+        is_new = name is None
+        has_run = None
+        commands: dict[bytes, bytes] = {}
+        earlier: list[PGresult] | None = [] if after else None
+        pgconn.enter_pipeline_mode()
+        try:
+            if is_new:
+                # After an error, the server skips the rest of the pipeline. Close the outdated prepared statements
+                # first, so that this step is never skipped.
+                self._close_outdated()
+            for sql in before:
+                self._queue_command(sql)
+            if name is None:
+                if prepared.wrapping is not None and prepared.is_reused and not self._is_pooled:
+                    commands = self._prepare_commands(prepared.wrapping.frequent)
+                name = self._prepare(prepared, types)
+            if LIBPQ_SPLITS_WRITES and are_large(values):
+                send = partial(pgconn.send_query_prepared, name, values, formats, prepared.format)
+                await self._wait_for_send(sending_in_blocking_mode(pgconn, send))
+            else:
+                pgconn.send_query_prepared(name, values, formats, prepared.format)
+            for sql in after:
+                self._queue_command(sql)
+            pgconn.pipeline_sync()
+            wait = self.wait if pgconn.flush() else self.wait_for_response
+            result, skipped = await wait(pipeline_result(pgconn, earlier))
+            has_run = skipped <= len(after)
+        finally:
+            if commands and has_run:
+                self._commands |= commands
+            elif commands:
+                self._outdated += commands.values()
+            if is_new and name:
+                # The pipeline reached the statement, so the earlier step that prepared it succeeded.
+                if has_run:
+                    prepared.names[types] = name
+                elif has_run is None:  # After an interrupt, the server may or may not have prepared the statement.
+                    self._outdated.append(name)
+                else:
+                    self._prepared_count -= 1
+            try:
+                pgconn.exit_pipeline_mode()
+            except psycopg.Error:  # The connection was lost, or the call was interrupted twice.
+                await self.close()
+        if result.status not in (_ROWS, _DONE):
+            return result
+        return earlier[-len(after)] if earlier else result
+
+    def _queue_command(self, sql: bytes) -> None:
+        if sql in self._commands:
+            self.pgconn.send_query_prepared(self._commands[sql], None)
+        else:
+            self.pgconn.send_query_params(sql, None)
+
+    def _prepare_commands(self, commands: index_plans.Commands) -> dict[bytes, bytes]:
+        """Send the requests to prepare those commands that are not prepared yet, and return their names."""
+        names = {sql: _new_name() for sql in commands if sql not in self._commands}
+        for sql, name in names.items():
+            self.pgconn.send_prepare(name, sql)
+        self._prepared_count += len(names)
+        return names
+
+    def _close_outdated(self) -> None:
+        while CAN_CLOSE and self._outdated:
+            # Closing a statement that no longer exists is not an error.
+            self.pgconn.send_close_prepared(self._outdated.pop())
+            self._prepared_count -= 1
+        self._outdated.clear()
+
+    def _prepare(self, prepared: Prepared, types: tuple[int, ...] | None) -> bytes:
+        """Send the request to prepare a statement, and return its name (empty for an unnamed statement)."""
+        is_kept = prepared.is_reused and not self._is_pooled and self._prepared_count < MAX_PREPARED
+        name = _new_name() if is_kept else b""
+        self._prepared_count += is_kept
+        prepared.has_loaders = False  # The types of the result columns may have changed.
+        self.pgconn.send_prepare(name, prepared.sql, types)
+        return name
+
+    def _note_notice(self, diagnostic: errors.Diagnostic) -> None:
+        # This warning has no specific SQLSTATE, so it is recognized by its source function (see PostgreSQL's
+        # syncrep.c).
+        self.unreplicated = self.unreplicated or diagnostic.source_function == "SyncRepWaitForLSN"
+
+
+def _new_name() -> bytes:
+    return b"%s_%d_%d" % (_NAME, os.getpid(), next(_numbers))
+
+
+def _begins(commands: Sequence[bytes]) -> bool:
+    return bool(commands) and commands[0].startswith(b"BEGIN")

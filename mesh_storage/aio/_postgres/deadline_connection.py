@@ -1,0 +1,348 @@
+"""A psycopg connection that enforces a deadline on every wait, even if the server is suspended or unreachable.
+
+Deadlines are enforced by the client, so that a timeout adds no cost to a statement.
+tests/postgres/test_deadline_connection.py checks the behavior of psycopg's `wait`, which this module overrides.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Generator, Iterable, Mapping
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import Any, Self, TypeVar, cast
+
+import psycopg
+from psycopg import capabilities, errors
+from psycopg.abc import Params
+from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq.abc import PGresult
+from psycopg.rows import tuple_row
+from psycopg.types.json import set_json_dumps, set_json_loads
+
+from mesh_storage._adapters.psycopg import PQGen, error_from_result, execute
+from mesh_storage._adapters.psycopg.cursor_hooks import HookedConnection
+from mesh_storage._adapters.psycopg.large_sends import Send, sending_in_thread, until_large_send
+from mesh_storage._adapters.psycopg.tls_buffer import reading_buffered_data
+from mesh_storage._postgres import sql_log
+from mesh_storage._postgres.abort import abort_in_background
+from mesh_storage._postgres.connect import multihost
+from mesh_storage._postgres.connect.client_timeouts import GRACE_S, POLL_S
+from mesh_storage._postgres.connect.engine_options import time_to_connect
+from mesh_storage._postgres.statement import Row, check_parameter_count
+from mesh_storage._postgres.types import jsonb
+from mesh_storage._util import clock, platforms
+from mesh_storage.aio._concurrency.primitives import result_within
+from mesh_storage.aio._postgres.socket_wait import MAY_BLOCK_MS, AsyncSocketWaiter
+from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
+
+T = TypeVar("T")
+
+# These are plain integers, because looking up an enum member costs as much as a function call.
+IDLE = TransactionStatus.IDLE.value
+ACTIVE = TransactionStatus.ACTIVE.value
+ABORTED = TransactionStatus.INERROR.value
+LOST = TransactionStatus.UNKNOWN.value
+_ERROR = ExecStatus.FATAL_ERROR.value
+_OUTDATING = ("ALTER", "DEALLOCATE", "DISCARD", "DROP")
+_STATEFUL = ("CREATE", "DECLARE", "LISTEN", "PREPARE", "SET")
+_PREPARED_AFTER = 5
+"""The default `prepare_threshold`: how many times a cursor executes a statement before psycopg prepares it."""
+
+
+class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
+    """A connection with an overall deadline and a timeout for each server response."""
+
+    deadline: float | None = None
+    """The `clock.now()` time at which any wait for the server times out."""
+    response_timeout: float | None = None
+    """Maximum duration of one wait in seconds."""
+    cancelled = False
+    """Whether a cancel request was sent, which may arrive late and cancel a later statement of this connection."""
+    aborted_by: MeshStorageError | None = None
+    """The error that aborted the current or an earlier transaction, even if the caller caught that error."""
+    silent = False
+    """Whether the server did not respond even to a cancel request, so that the connection was closed."""
+    search_path_changed = False
+    """Whether the session has changed `search_path`, which can invalidate the parameter types of prepared statements.
+    """
+    has_session_state = False
+    """Whether a cursor may have created state that outlives the transaction, such as a setting."""
+    has_written = False
+    """Whether the unit of work has changed a row since its last commit or rollback."""
+    session_writes = 0
+    """The number of statements executed through cursors that wrote at least one row."""
+    recorded_settings: list[tuple[Any, Params | None]] | None = None
+    """While this is a list, cursors append the statements that may have changed a setting."""
+    waits_at_limit = True
+    """Whether `open` keeps trying while the server has too many connections."""
+    _cleaning_up = False
+    """True while cleanup is in progress. If the deadline expires during cleanup, the connection is closed instead of
+    the statement being cancelled."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.cursor_factory = AsyncSessionCursor
+        self._socket_waiter = AsyncSocketWaiter()
+        self._poll = platforms.create_poll()
+        self._poll.register(self.fileno(), platforms.POLLIN)
+        self._uses_tls = self.pgconn.ssl_in_use
+
+    @classmethod
+    async def open(cls, parameters: Mapping[str, Any]) -> Self:
+        """Connect within the connect timeout, which also serves as the deadline for SQLAlchemy's initial queries.
+
+        Raises:
+            psycopg.OperationalError: No server accepted the connection or responded in time.
+            UnavailableError: The password provider failed.
+        """
+        seconds = time_to_connect(parameters)
+        end = None if seconds is None else clock.now() + seconds
+        future = multihost.connecting(parameters, seconds, waits_at_limit=cls.waits_at_limit)
+        try:
+            connection = cls(await result_within(future, seconds), tuple_row)
+        except BaseException as error:
+            multihost.abandon(future)
+            if isinstance(error, TimeoutError):
+                raise errors.ConnectionTimeout(f"no server responded within {seconds:g} s") from None
+            raise
+        connection.deadline = end
+        connection.prepare_threshold = parameters.get("prepare_threshold", _PREPARED_AFTER)
+        set_json_dumps(jsonb.dumps, connection)
+        set_json_loads(jsonb.loads, connection)
+        return connection
+
+    async def close(self) -> None:
+        """Close the socket without waiting for the server."""
+        await super().close()
+        self._socket_waiter.close()
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether a deadline is set and has passed."""
+        return self.deadline is not None and clock.now() >= self.deadline
+
+    @contextmanager
+    def grace(self) -> Generator[None]:
+        """Extend the deadline by a grace period for the cleanup in this block. Nested blocks do not extend it again."""
+        deadline = self.deadline
+        was_cleaning_up = self._cleaning_up
+        if deadline is not None and not was_cleaning_up:
+            self.deadline = max(deadline, clock.now()) + GRACE_S
+            self._cleaning_up = True
+        try:
+            yield
+        finally:
+            self.deadline = deadline
+            self._cleaning_up = was_cleaning_up
+
+    async def answer(self, results: list[PGresult] | None = None) -> PGresult:
+        """Return the last result of the statement that was sent, and add all of them to `results`.
+
+        This raises the same errors as `wait`.
+
+        Most results arrive quickly, so the sync API first polls the socket directly. Direct polling avoids psycopg's
+        generators, which account for a sixth of the cost of a read.
+        """
+        pgconn = self.pgconn
+        results = [] if results is None else results
+        try:
+            if MAY_BLOCK_MS and not pgconn.flush() and self._poll.poll(MAY_BLOCK_MS):
+                pgconn.consume_input()
+                while not pgconn.is_busy():
+                    if (result := pgconn.get_result()) is None:
+                        return results[-1]
+                    results.append(result)
+        except BaseException as interrupt:
+            if pgconn.transaction_status != ACTIVE:
+                raise
+            await self._cancel_and_wait(execute(pgconn), POLL_S, interrupt)
+        try:
+            wait = self.wait if pgconn.flush() else self.wait_for_response
+            results += await wait(execute(pgconn))
+        except psycopg.OperationalError:
+            # If the server sent an error, return it, because it explains why the connection was lost.
+            if not results or results[-1].status != _ERROR:
+                raise
+        return results[-1]
+
+    async def wait(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
+        """Run a psycopg generator that may send a large statement. Raises the same errors as `wait_for_response`."""
+        resume = False
+        while True:
+            steps = until_large_send(gen, lambda: not self.cancelled and self.pgconn.flush(), resume=resume)
+            result = await self.wait_for_response(steps, interval, timeout)
+            if result is not Send.LARGE:
+                return result
+            await self._wait_for_send(sending_in_thread(self.pgconn))
+            resume = True
+
+    async def wait_for_response(self, gen: PQGen[T], interval: float = POLL_S, timeout: float | None = None) -> T:
+        """Wait for the server, and cancel the statement if the deadline passes or the wait is interrupted.
+
+        Raises:
+            psycopg.errors.QueryCanceled: The deadline passed, and the server cancelled the statement.
+            psycopg.OperationalError: The deadline passed without a response, or the connection is lost.
+        """
+        started = clock.now()
+        limit = self.response_timeout if self.deadline is timeout is None else self._limit(started, timeout)
+        interrupt: BaseException | None = None
+        if self._uses_tls:
+            gen = reading_buffered_data(gen, partial(self._poll.poll, 0))
+        try:
+            return await self._socket_waiter.wait(gen, self.pgconn.socket, interval, limit)
+        except psycopg.OperationalError as error:
+            self.note(error)
+            expired = limit is not None and limit != timeout and clock.now() - started >= limit
+            if not expired or self.pgconn.transaction_status != ACTIVE:
+                raise
+            if self._cleaning_up:
+                raise await self._give_up() from error
+        except psycopg.Error as error:
+            self.note(error)
+            raise
+        except Exception:
+            raise
+        except BaseException as error:
+            if self.pgconn.transaction_status != ACTIVE:
+                raise
+            interrupt = error
+        return await self._cancel_and_wait(gen, interval, interrupt)
+
+    async def cancel_statement(self) -> None:
+        """Send a cancel request, and limit all further waiting to the grace period."""
+        self.cancelled = True
+        self.response_timeout = GRACE_S
+        if capabilities.has_cancel_safe():
+            with suppress(psycopg.Error):  # If the cancel request gets no response, the connection is closed later.
+                await self.cancel_safe(timeout=GRACE_S)
+        else:  # Before libpq 17, a cancel request blocks until the server responds, so it is sent from a thread.
+            request = self.pgconn.get_cancel()
+            threading.Thread(target=request.cancel, name="mesh_storage cancel", daemon=True).start()
+
+    def abort(self, *, disconnect: bool) -> None:
+        """End the statement of another thread or task, without waiting. The connection is not used again."""
+        self.cancelled = True
+        with suppress(psycopg.Error, OSError, RuntimeError):  # The connection may have been lost already.
+            abort_in_background(self.pgconn, disconnect=disconnect)
+
+    async def command(self, sql: bytes, results: list[PGresult] | None = None) -> PGresult:
+        """Execute statements without parameters, in one round trip. `results` receives the result of each."""
+        async with self.lock:
+            self._send_command(sql)
+            result = await self.answer(results)  # The server stops at the first error, so the last result decides.
+        if result.status == _ERROR:
+            raise self._error_of(result)
+        return result
+
+    def _error_of(self, result: PGresult) -> psycopg.Error:
+        error = error_from_result(result)
+        self.note(error)
+        return error
+
+    def note(self, error: psycopg.Error) -> None:
+        """Record `error` if it aborted the transaction."""
+        if self.pgconn.transaction_status == ABORTED and error.sqlstate != IN_FAILED_TRANSACTION:
+            self.aborted_by = translate(error)
+
+    async def _wait_for_send(self, sending: AbstractContextManager[Future[None]]) -> None:
+        """Wait for the thread that sends a large statement.
+
+        A partial send cannot be cancelled, so a timeout closes the connection.
+        """
+        try:
+            with sending as sent:
+                await result_within(sent, self._limit(clock.now(), None))
+        except TimeoutError as error:
+            raise await self._give_up() from error
+        except BaseException:
+            await self.close()
+            raise
+
+    async def _give_up(self) -> psycopg.OperationalError:
+        await self.close()
+        self.silent = True
+        return psycopg.OperationalError("the server did not respond in time")
+
+    def _limit(self, now: float, timeout: float | None) -> float | None:
+        limit = self.response_timeout
+        if timeout is not None and (limit is None or timeout < limit):
+            limit = timeout
+        if self.deadline is not None:
+            remaining = max(0.0, self.deadline - now)
+            if limit is None or remaining < limit:
+                limit = remaining
+        return limit
+
+    async def _cancel_and_wait(self, gen: PQGen[T], interval: float, interrupt: BaseException | None) -> T:
+        end = clock.now() + GRACE_S
+        try:
+            await self.cancel_statement()
+            remaining = max(0.0, end - clock.now())
+            result = await self._socket_waiter.wait(gen, self.pgconn.socket, interval, remaining)
+        except Exception as error:
+            # An error with an SQLSTATE means that the server has responded. After any other error, the connection is
+            # unusable: either the server did not respond, or psycopg was still sending the statement.
+            if isinstance(error, psycopg.Error) and error.sqlstate is not None:
+                self.note(error)
+                if interrupt is None:
+                    raise
+            elif interrupt is None:
+                raise await self._give_up() from error
+            else:
+                await self.close()
+        except BaseException:  # The call was interrupted a second time.
+            await self.close()
+            raise
+        else:
+            if interrupt is None:
+                return result
+        assert interrupt is not None, "all other paths return or raise"
+        raise interrupt
+
+
+class AsyncSessionCursor(psycopg.AsyncCursor[Row]):
+    """The cursor used by ORM sessions. It detects SQL that changes session state or invalidates prepared statements."""
+
+    async def execute(
+        self, query: Any, params: Params | None = None, *, prepare: bool | None = None, binary: bool | None = None
+    ) -> Self:
+        connection: Any = self.connection
+        check_parameter_count(len(params or ()))
+        prepare = False if connection.search_path_changed else prepare
+        await self._log(query)
+        await super().execute(query, params, prepare=prepare, binary=binary)
+        status = self.statusmessage or ""
+        lowered = str(query).lower()
+        if connection.recorded_settings is not None and status.startswith(("SET", "SELECT", "DO", "CALL")):
+            connection.recorded_settings.append((query, params))
+        if status.startswith(_OUTDATING):
+            connection.forget_prepared()
+        connection.search_path_changed |= _may_set_search_path(lowered, params)
+        connection.has_session_state |= status.startswith(_STATEFUL) or "set_config" in lowered or "advisory" in lowered
+        connection.session_writes += self.rowcount > 0 and not status.startswith("SELECT")
+        connection.has_written |= self.rowcount > 0 and status.startswith(("INSERT", "UPDATE", "DELETE", "MERGE"))
+        return self
+
+    async def executemany(self, query: Any, params_seq: Iterable[Params], *, returning: bool = False) -> None:
+        await self._log(query)
+        await super().executemany(query, params_seq, returning=returning)
+        cast("Any", self.connection).session_writes += self.rowcount > 0
+        cast("Any", self.connection).has_written |= self.rowcount > 0
+
+    async def _log(self, query: object) -> None:
+        if sql_log.logger.isEnabledFor(logging.DEBUG):
+            connection: Any = self.connection
+            if connection.owes_begin:  # Send BEGIN first, so that the log has the same order as the server sees.
+                await connection.command(connection.begin)
+            sql_log.log_statement(query)
+
+
+def _may_set_search_path(query: str, parameters: Any) -> bool:
+    """Return whether a lowercased SQL statement may set `search_path`.
+
+    A false positive is harmless, because it only disables the use of prepared statements.
+    """
+    return "search_path" in query or "schema '" in query or ("set_config" in query and "search_path" in str(parameters))

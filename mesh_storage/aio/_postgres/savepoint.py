@@ -1,0 +1,86 @@
+"""Savepoints of a unit of work, kept in step with its ORM session if it has one."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+
+from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._postgres.transaction.states import OPEN
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy, uninterrupted
+from mesh_storage.aio._postgres.deadline_connection import LOST
+from mesh_storage.aio._postgres.session import session_of
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.errors import MeshStorageError
+from mesh_storage.models.object_rollback import UndoLog
+
+
+@asynccontextmanager
+async def savepoint(transaction: AsyncTransaction) -> AsyncGenerator[None, None]:
+    """Run the block in a savepoint. If the block raises, only its changes are rolled back."""
+    transaction.options.check_writable()
+    outer = transaction.savepoints
+    # SQLAlchemy does not send a session's SAVEPOINT until the session first needs the database. Force SQLAlchemy to
+    # send the savepoints of the enclosing blocks now. If they were sent later, they would be nested inside the new
+    # savepoint, and releasing the new savepoint would release them too.
+    session = session_of(transaction) if outer else transaction.session
+    if session is not None:
+        await transaction.in_session(session.flush)
+        await transaction.in_session(session.connection)
+    name = b"mesh_storage_%d" % len(outer)
+    await transaction.perform(_create, transaction, name)
+    had_written = transaction.connection.has_written
+    mark = 0 if transaction.watcher is None else transaction.watcher.link_held()
+    transaction.savepoints = (*outer, UndoLog(transaction.undo_log))
+    try:
+        if session is not None:
+            await transaction.in_session(session.enter_savepoint)
+        yield
+        transaction.check_open()  # In a forked child, the savepoint belongs to the parent process.
+        if transaction.session is not None:
+            await transaction.in_session(transaction.session.flush)
+            await call_sqlalchemy(transaction.session.leave_savepoint, None)
+    except BaseException as error:
+        transaction.savepoints[-1].undo()  # Restore the objects before SQLAlchemy expires their changed attributes.
+        await uninterrupted(transaction, _roll_back, transaction, name, error)
+        transaction.connection.has_written = had_written
+        if transaction.watcher is not None:
+            transaction.watcher.forget_since(mark)
+        if transaction.tracks_changes and transaction.session is not None and isinstance(error, Exception):
+            with suppress(MeshStorageError):  # The next call reports that the transaction has failed.
+                await transaction.in_session(transaction.session.load_expired)
+        raise
+    transaction.savepoints = outer
+    await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)
+
+
+async def _create(transaction: AsyncTransaction, name: bytes) -> None:
+    emit = events_of(transaction.connection.sqlalchemy).savepoint
+    if emit:
+        await transaction.begin()
+        await call_sqlalchemy(emit, transaction.connection.sqlalchemy, name.decode())
+    await transaction.connection.command(b"; ".join((*await transaction.begin_commands(), b"SAVEPOINT " + name)))
+
+
+async def _end(transaction: AsyncTransaction, event: str, name: bytes, sql: bytes) -> None:
+    connection = transaction.connection
+    if emit := getattr(events_of(connection.sqlalchemy), event):
+        await call_sqlalchemy(emit, connection.sqlalchemy, name.decode(), None)
+    await connection.command(sql)
+
+
+async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseException) -> None:
+    """Roll back to a savepoint, after which the transaction can continue."""
+    if transaction.process.is_inherited:  # A rollback in a forked child would also roll back the parent's transaction.
+        transaction.check_open()
+    connection = transaction.connection
+    try:
+        if transaction.session is not None:
+            await call_sqlalchemy(transaction.session.leave_savepoint, error)
+    finally:
+        transaction.savepoints = transaction.savepoints[:-1]
+        if transaction.state is OPEN and connection.pgconn.transaction_status != LOST:
+            transaction.checkout.failure = None
+            with connection.grace():
+                sql = b"ROLLBACK TO %b; RELEASE %b" % (name, name)
+                await transaction.perform(_end, transaction, "rollback_savepoint", name, sql)

@@ -1,0 +1,837 @@
+"""The transaction of a unit of work: statement execution, error translation, commit and rollback.
+
+The connection's status is the only record of whether BEGIN has been sent. BEGIN is pipelined with the first statement,
+and again with the first statement after a commit.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self, TypeVar, TypeVarTuple
+
+import psycopg
+import sqlalchemy.exc
+
+from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTracker
+from mesh_storage._citus.number_reserve import NumberReserve
+from mesh_storage._citus.shard_map import ShardMap
+from mesh_storage._mapping.session_path.session_class import SessionFactory
+from mesh_storage._postgres.replication.wal import SERVER_STATE, ServerState, server_state
+from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
+from mesh_storage._postgres.transaction.error_mapping import (
+    DRIVER_ERRORS,
+    classify_error,
+    committed_locally,
+    failed_before,
+    is_rejected,
+    not_committed,
+    of_commit,
+)
+from mesh_storage._postgres.transaction.options import (
+    COMMIT,
+    COMMIT_ON_CITUS,
+    NOTICES,
+    RELAX_ONE,
+    TransactionOptions,
+    build_begin,
+)
+from mesh_storage._postgres.transaction.states import (
+    AUTOCOMMIT,
+    DISCARDED,
+    OPEN,
+    PIPELINED,
+    RELEASED,
+    WITH_CHECKOUT,
+    WITH_EVENTS,
+    BeginMode,
+)
+from mesh_storage._util.clock import now
+from mesh_storage._util.fork_safety import Process
+from mesh_storage.aio._citus.worker_monitor import AsyncWorkerMonitor
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy, join_owned
+from mesh_storage.aio._postgres.connection import AsyncServerConnection
+from mesh_storage.aio._postgres.deadline_connection import ABORTED, IDLE, LOST
+from mesh_storage.aio._postgres.transaction_setup import Pooler, begin_through, local_settings
+from mesh_storage.errors import (
+    IN_FAILED_TRANSACTION,
+    NOT_SUPPORTED,
+    ClosedError,
+    Committed,
+    InvalidInputError,
+    MeshStorageError,
+    StorageTimeoutError,
+    UnavailableError,
+    translate,
+)
+from mesh_storage.models.change_watcher import ChangeWatcher
+from mesh_storage.models.object_rollback import UndoLog
+
+if TYPE_CHECKING:  # That module imports this one, so a run-time import would be circular.
+    from mesh_storage.aio._postgres.session import AsyncJoinedSession
+
+logger = logging.getLogger("mesh_storage")
+
+Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+
+_NO_OP = nullcontext()
+
+
+class AsyncLender(Protocol):
+    """The part of a connection pool that its transactions and their repositories use."""
+
+    sessions: SessionFactory
+    listeners: ListenerTracker
+    pooler: Pooler | None
+    last_commit: object
+    is_distributed: bool
+    shard_map: ShardMap | None
+    shard_map_expires_at: float
+    delivery_numbers: NumberReserve
+    workers: AsyncWorkerMonitor
+
+    async def acquire(
+        self, options: TransactionOptions, until: float | None = None, waiting: AsyncTransaction | None = None
+    ) -> AsyncTransaction: ...
+
+    async def release(self, transaction: AsyncTransaction) -> None: ...
+
+
+class _NoConnection:
+    """Looks like an idle connection, and stands in for one until a lazy transaction's first statement."""
+
+    __slots__ = ()
+
+    pgconn = SimpleNamespace(transaction_status=IDLE)
+    is_shared = cancelled = has_session_state = has_written = False
+    aborted_by = None
+
+
+NO_CONNECTION: Any = _NoConnection()
+
+
+class AsyncCheckout:
+    """One loan of a pooled connection. A transaction replaces it when it moves to or from a replica."""
+
+    failure: MeshStorageError | None = None
+    is_lost: bool = False
+    """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
+    lent_at: float = 0.0
+    """The time at which the connection was acquired. It is set only when telemetry is enabled."""
+    fall_back: Callable[[AsyncTransaction, MeshStorageError], Awaitable[bool]] | None = None
+    """On a replica, a callback that tries to move a failed transaction to the primary, and returns True on success."""
+
+    def __init__(self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions) -> None:
+        self.pool = pool
+        self.connection = connection
+        self.options = options
+        needs_begin = (
+            not (options.read_only or options.autocommit)
+            or pool.pooler is not None
+            or (options.isolation is not None and options.has_snapshot)
+        )
+        self.begin_mode: BeginMode = PIPELINED if needs_begin else AUTOCOMMIT
+
+
+class AsyncTransaction:
+    """The database transaction of one unit of work. Leaving a `with` block returns the connection to its pool.
+
+    After a failed statement, only a rollback is possible, as in PostgreSQL.
+    """
+
+    position: str | None = None
+    """The WAL position of the last commit, if `position=True` was requested."""
+    savepoints: tuple[UndoLog, ...] = ()
+    """The undo log of each open savepoint."""
+    autocommitted: Committed = "no"
+    """The value of `.committed` for an error that is raised now, considering only the writes sent without BEGIN."""
+    is_waiting = False
+    """Whether this is a lazy transaction that has not acquired its connection yet."""
+    acquire_replica: Callable[[TransactionOptions], Awaitable[AsyncTransaction]] | None = None
+    """The function that provides a lazy transaction's connection, if it should come from a replica."""
+    opened_at = 0.0
+    """The time from which a lazy transaction's timeout counts."""
+    connected_at: float | None = None
+    warn_at_commit: Callable[[], None] | None = None
+    tracks_changes = False
+    """Whether the model repositories return the objects of the session."""
+    reports_changes = False
+    """Whether a commit warns of the changes that it does not store."""
+    watcher: ChangeWatcher | None = None
+    """The recorder of those changes, which the first model repository creates."""
+    handler: object = None
+    """The function of the consumer or the periodic task for which the transaction runs, if any."""
+    is_ending = False
+    """Whether the block has ended, so that no statement of the caller follows the commit."""
+    _has_ended = False
+    """Whether that commit has succeeded, so that nothing is left to roll back."""
+    has_results = False
+    _changes_versions = False
+    _autocommit_prefix: tuple[bytes, ...] = ()
+    """The commands to send before a statement in autocommit mode."""
+    _undo_log: UndoLog | None = None
+    _lock_limit: tuple[bytes, ...] = ()
+    """The commands that `limit_lock_waits` adds before each statement in a transaction block."""
+
+    def __init__(self, pool: AsyncLender, connection: AsyncServerConnection, options: TransactionOptions) -> None:
+        self.process = Process.current
+        self.state = OPEN
+        self.session: AsyncJoinedSession | None = None
+        self.checkout = AsyncCheckout(pool, connection, options)
+        if options.autocommit and options.durability == "relaxed":
+            self._autocommit_prefix = (RELAX_ONE,)
+        self._busy = threading.Lock()
+
+    @property
+    def pool(self) -> AsyncLender:
+        return self.checkout.pool
+
+    @property
+    def connection(self) -> AsyncServerConnection:
+        return self.checkout.connection
+
+    @property
+    def options(self) -> TransactionOptions:
+        return self.checkout.options
+
+    @property
+    def needs_begin(self) -> bool:
+        return self.checkout.begin_mode is not AUTOCOMMIT
+
+    async def connect(self) -> None:
+        """Acquire the connection of a lazy transaction, if it has none yet. Raises the same errors as the pool."""
+        if not self.is_waiting:
+            return
+        if self.state is not OPEN or self.process.is_inherited or not self._busy.acquire(False):
+            raise self._unusable_error()
+        checkout = self.checkout
+        try:
+            if checkout.failure is not None:
+                raise failed_before(checkout.failure) from checkout.failure  # noqa: TRY301 - the first failure is kept
+            options = checkout.options
+            if options.timeout is not None:
+                options = options.after(now() - self.opened_at)
+            if self.acquire_replica is None:
+                lent = await checkout.pool.acquire(options, None, self)
+            else:
+                lent = await self.acquire_replica(options)
+            if lent is not self:
+                await self._take_over(lent)
+            self.is_waiting = False
+            self.connected_at = now()
+        except MeshStorageError as error:  # A caller that catches this error must not commit the rest of its work.
+            checkout.failure = checkout.failure or error
+            raise
+        except BaseException as error:
+            checkout.failure = UnavailableError(f"acquiring a connection was interrupted by {type(error).__name__}")
+            raise
+        finally:
+            self._busy.release()
+
+    async def _take_over(self, lent: AsyncTransaction) -> None:
+        if self.state is not OPEN:  # The block ended while another task or thread was connecting.
+            await lent.pool.release(lent)
+            raise self._unusable_error()
+        # A repository may have asked for a transaction already.
+        lent.checkout.begin_mode = max(lent.checkout.begin_mode, self.checkout.begin_mode)
+        self.checkout = lent.checkout
+
+    async def check_out(self, listeners: Listeners, until: float | None) -> None:
+        """Prepare the transaction for listeners, and emit the checkout events in the caller's thread or task."""
+        connection = self.connection
+        checkout = self.checkout
+        events = connection.events
+        if listeners.on_checkout or events.needs_checkout:
+            deadline = connection.deadline
+            try:
+                begin = await self._begin_sql() if listeners.on_checkout else b""
+                connection.deadline = until or deadline
+                await call_sqlalchemy(partial(events.check_out, begin, needs_checkin=listeners.on_checkout))
+            except DRIVER_ERRORS as error:
+                raise translate(error) from error
+            connection.deadline = deadline
+            checkout.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
+            if connection.pgconn.transaction_status != IDLE:
+                checkout.begin_mode = WITH_CHECKOUT
+        if listeners.on_transaction or checkout.begin_mode is WITH_CHECKOUT or listeners.by_event["engine_connect"]:
+            checkout.begin_mode = max(checkout.begin_mode, WITH_EVENTS)
+            events.needs_checkout = True  # A listener may attach options or other listeners to the `Connection`.
+
+    async def fetch_all(self, statement: Statement, parameters: Parameters | None = None) -> list[Row]:  # noqa: C901 - function calls would slow down this hot path
+        if self.is_waiting:
+            await self.connect()
+        checkout = self.checkout
+        if statement.writes:
+            if checkout.options.read_only:
+                checkout.options.check_writable()
+            self._changes_versions |= statement.changes_versions
+            if checkout.begin_mode is AUTOCOMMIT and self.is_reusable():
+                return await self._autocommit(checkout.connection.run, statement, parameters, self._autocommit_prefix)
+        if self.session is not None:
+            await self.in_session(self.session.flush_ahead_of, statement, parameters or {})
+        try:
+            if checkout.begin_mode is not AUTOCOMMIT:
+                rows = await self.perform(self._send, statement, parameters)
+            else:
+                rows = await self.perform(checkout.connection.run, statement, parameters, self._autocommit_prefix)
+        except MeshStorageError as error:
+            if checkout.fall_back is None or not await checkout.fall_back(self, error):
+                raise
+            return await self.fetch_all(statement, parameters)
+        self.has_results = True
+        if statement.changes_rows and (rows or checkout.connection.affected):
+            checkout.connection.has_written = True
+        if self.session is not None and statement.writes:
+            # Save the row count, because a session listener may call a repository and overwrite it.
+            affected = checkout.connection.affected
+            await call_sqlalchemy(self.session.read_again, statement, parameters or {}, rows)
+            checkout.connection.affected = affected
+        return rows
+
+    async def _autocommit(self, write: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
+        """Execute a write without BEGIN and COMMIT, and record in `autocommitted` whether it may have taken effect."""
+        connection = self.checkout.connection
+        before = self.autocommitted
+        is_overdue = connection.deadline is not None and connection.is_overdue  # If so, `perform` sends nothing.
+        connection.is_withheld = False
+        try:
+            rows = await self.perform(write, *args)
+        except MeshStorageError as error:
+            if connection.unreplicated:
+                self.autocommitted = "locally"
+            elif not is_overdue and not connection.is_withheld and not is_rejected(error):
+                self.autocommitted = "unknown"
+            raise
+        finally:
+            if self._changes_versions:  # The call may fail later, and would then not reach `commit`.
+                self.checkout.pool.last_commit = object()
+        self.autocommitted = "unknown" if (rows or connection.affected) and not connection.is_withheld else before
+        self.has_results = True
+        return rows
+
+    async def fetch_each(self, statement: Statement, parameter_sets: list[Parameters]) -> list[list[Row]]:
+        """Execute a write once per set of parameters, in a transaction without a session, and return each result."""
+        # `run_each` does not apply the planner settings.
+        if len(parameter_sets) == 1 or statement.plan is not Plan.FREE:
+            return [await self.fetch_all(statement, parameters) for parameters in parameter_sets]
+        first = await self.fetch_all(statement, parameter_sets[0])  # This also begins the transaction.
+        return [first, *await self.perform(self.connection.run_each, statement, parameter_sets[1:])]
+
+    async def fetch_together(self, steps: list[Step]) -> list[list[Row]]:
+        """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
+        # Only the connections to Citus workers get here, and they have the planner settings from the start.
+        bound = None if self.checkout.begin_mode >= WITH_EVENTS else self.connection.bind_prepared(steps)
+        if bound is None:
+            self.require_transaction()
+            return [await self.fetch_all(*step) for step in steps]
+        if self.needs_begin:
+            return await self.perform(self.connection.run_together, bound, await self.perform(self.begin_commands))
+        return await self._autocommit(self.connection.run_together, bound, self._autocommit_prefix)
+
+    async def fetch_one(self, statement: Statement, parameters: Parameters | None = None) -> Row | None:
+        """Execute a statement that returns at most one row, and return that row."""
+        rows = await self.fetch_all(statement, parameters)
+        return rows[0] if rows else None
+
+    async def execute(self, statement: Statement, parameters: Parameters | None = None) -> int:
+        """Execute a statement and return the number of rows selected or affected."""
+        return len(await self.fetch_all(statement, parameters)) or self.checkout.connection.affected
+
+    async def stream(
+        self, statement: Statement, parameters: Parameters, take: Callable[[list[Row]], None], size: int
+    ) -> None:
+        """Stream the rows of a library query in chunks of `size`. Its timestamps must fit in a Python `datetime`."""
+        await self.perform(self.begin)
+        await self.perform(self.connection.stream, statement, parameters, take, size)
+
+    async def fetch_outside(self, query: Statement, until: float | None = None) -> Row:
+        """Run a query outside a transaction and return its row. If `until` is given, time out at that time."""
+        connection = self.connection
+        deadline = connection.deadline
+        connection.deadline = min(filter(None, (deadline, until)), default=None)
+        try:
+            if self.checkout.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status != IDLE:
+                # The listener's transaction may have a snapshot, which would be older than the state that is queried.
+                await self.rollback()
+            return (await self.perform(connection.run_outside, query))[0]
+        finally:
+            connection.deadline = deadline
+
+    async def server_state(self, until: float | None = None) -> ServerState:
+        """Query the server's WAL position and role, outside a transaction."""
+        queried_at = now()
+        return server_state(await self.fetch_outside(SERVER_STATE, until), queried_at)
+
+    async def _send(self, statement: Statement, parameters: Parameters | None) -> list[Row]:
+        return await self.checkout.connection.run(statement, parameters, await self.begin_commands() + self._lock_limit)
+
+    async def perform(self, action: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
+        """Run an action with exclusive use of the connection, within the timeout. Any error fails the transaction."""
+        if self.is_waiting:
+            await self.connect()
+        checkout = self.checkout
+        if self.state is not OPEN or self.process.is_inherited or not self._busy.acquire(False):
+            raise self._unusable_error()
+        try:
+            if checkout.failure is not None:
+                raise failed_before(checkout.failure) from checkout.failure
+            try:
+                if checkout.connection.deadline is not None and checkout.connection.is_overdue:
+                    raise StorageTimeoutError("the unit of work exceeded its timeout")  # noqa: TRY301 - handled below
+                return await action(*args)
+            except BaseException as error:
+                failure = await self.note_failure(error, args[0] if args else None)
+                if failure is error:
+                    raise
+                raise failure from error
+        finally:
+            self._busy.release()
+            if self.state is DISCARDED:
+                await self.discard()
+
+    async def begin(self) -> None:
+        """Send BEGIN now if needed, for operations that cannot be pipelined with it. Call this through `perform`."""
+        if commands := await self.begin_commands():
+            await self.connection.command(b"; ".join(commands))
+
+    async def begin_commands(self) -> tuple[bytes, ...]:
+        """Return the commands to send before the next statement to begin the transaction, if any."""
+        connection = self.checkout.connection
+        pooler = self.checkout.pool.pooler
+        if self.checkout.begin_mode >= WITH_EVENTS:
+            await self._begin_with_events()
+        if connection.pgconn.transaction_status != IDLE:
+            return ()
+        statements = build_begin(self.checkout.options.isolation, read_only=self.checkout.options.read_only)
+        if pooler is not None or connection.deadline is not None:
+            statements += await local_settings(connection, pooler)
+        if pooler is None:
+            return statements
+        await begin_through(pooler, connection, statements)
+        return ()
+
+    async def _begin_with_events(self) -> None:
+        connection = self.connection
+        pooler = self.pool.pooler
+        if self.checkout.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status == IDLE:
+            await call_sqlalchemy(connection.events.check_out_again, await self._begin_sql())
+        if connection.pgconn.transaction_status == IDLE:
+            begin = await self._begin_sql()
+            await (connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,)))
+        if not connection.sqlalchemy.in_transaction():
+            await call_sqlalchemy(connection.events.begin)
+
+    async def _begin_sql(self) -> bytes:
+        begin = build_begin(self.options.isolation, read_only=self.options.read_only)
+        return b"; ".join(begin + await local_settings(self.connection, self.pool.pooler))
+
+    def fail(self, error: MeshStorageError) -> MeshStorageError:
+        """Mark the transaction as failed, because a call was only partly carried out, and return the error to raise."""
+        self.checkout.failure = error
+        return error
+
+    async def note_failure(self, error: BaseException, statement: object = None) -> BaseException:
+        """Record why the transaction failed, and return the error to raise. A timeout names the statement's tables."""
+        if not isinstance(error, Exception):  # The call was interrupted by KeyboardInterrupt or task cancellation.
+            self.checkout.failure = UnavailableError("a statement was interrupted")
+            return error
+        if self.state is not OPEN:  # The connection was released, and another transaction may be using it by now.
+            return self._unusable_error()
+        if self.is_waiting:
+            return self.fail(translate(error))
+        connection = self.connection
+        failure, is_lost = classify_error(
+            error,
+            statement,
+            read_only=self.options.read_only,
+            connected=connection.pgconn.transaction_status != LOST,
+            silent=connection.silent,
+            timed_out=connection.is_overdue,
+            was_prepared=connection.failed_on_reuse is error,
+        )
+        connection.failed_on_reuse = None
+        if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
+            # The transaction was aborted by an earlier error that the caller caught. Report that original error,
+            # because it determines whether a retry can succeed.
+            failure = failed_before(connection.aborted_by)
+        if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
+            # Citus may have rejected the statement, if the tables were distributed after this connection last checked.
+            # Clear the cached flag and allow a retry, which checks again whether the tables are distributed.
+            connection.is_distributed = None
+            failure.retryable = True
+        self.checkout.failure = failure
+        # Log a lost connection only once, although this method may be called several times for the same error.
+        if is_lost and not self.checkout.is_lost:
+            logger.warning("connection lost", extra={"event": "connection_lost", "sqlstate": failure.sqlstate})
+            self.checkout.is_lost = True
+            await connection.discard()
+        return failure
+
+    async def in_session(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Call a method of the session, and translate its errors."""
+        try:
+            return await call_sqlalchemy(work, *args)
+        except MeshStorageError:
+            raise
+        except Exception as error:
+            raise await self.note_failure(error) from error
+
+    def _unusable_error(self) -> MeshStorageError:
+        if self.state is not OPEN:
+            return ClosedError("this unit of work has ended; open another one")
+        if self.process.is_inherited:
+            return ClosedError("this unit of work belongs to the parent process; open another one")
+        return MeshStorageError("a unit of work is being used by two threads or tasks at once; open one for each")
+
+    async def discard(self) -> None:
+        """Close the connection.
+
+        If another task or thread is running a statement, cancel the statement and let that task or thread close the
+        connection. Closing the socket during a statement would let a new connection reuse its file descriptor.
+        """
+        self.state = DISCARDED
+        if self._busy.acquire(False):  # The lock is deliberately never released.
+            await self.connection.discard()
+        else:
+            await self.connection.cancel_statement()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.checkout.pool.release(self)
+
+    # Methods for repositories, sessions and savepoints
+
+    @property
+    def undo_log(self) -> UndoLog:
+        """The undo log for the caller's objects since the last commit, rollback or savepoint."""
+        if self._undo_log is None:
+            self._undo_log = undo_log = UndoLog()
+            return undo_log
+        return (self.savepoints[-1] if self.savepoints else self._undo_log).latest
+
+    @property
+    def has_session_objects(self) -> bool:
+        """Whether `uow.session` holds objects, so that a bulk statement must return the keys of its rows."""
+        return self.session is not None and bool(self.session.identity_map)
+
+    def note_saved(self, entities: Sequence[object]) -> None:
+        """Stop reporting the changes of objects that were written or deleted, unless a savepoint undoes that."""
+        if self.watcher is not None and (saved := self.watcher.forget(entities)) and self.savepoints:
+            self.undo_log.before.append(partial(self.watcher.recall, saved))
+
+    def without_autoflush(self, entities: Iterable[object]) -> AbstractContextManager[object]:
+        """Disable autoflush in the block if the session contains any of the objects that are about to be written."""
+        if self.session is None or not any(entity in self.session for entity in entities):
+            return _NO_OP
+        return self.session.no_autoflush
+
+    def require_transaction(self) -> None:
+        """Run all further statements in one transaction, even if the unit of work is in autocommit mode."""
+        self.checkout.begin_mode = max(self.checkout.begin_mode, PIPELINED)
+
+    def limit_lock_waits(self, milliseconds: int) -> None:
+        """Set the lock timeout of all further statements."""
+        # In autocommit mode, a local setting applies only to a statement in the same pipeline.
+        if self.needs_begin:
+            self._lock_limit = (b"SET LOCAL lock_timeout = %d" % milliseconds,)
+        else:
+            self._autocommit_prefix += (b"SELECT set_config('lock_timeout', '%d', true)" % milliseconds,)
+
+    def autocommit_next_statement(self) -> None:
+        """Run the next statement in autocommit mode if the transaction has not begun yet.
+
+        The caller guarantees that no further statement follows in this transaction.
+        """
+        if self.checkout.begin_mode is PIPELINED and self.pool.pooler is None and self.is_reusable():
+            self.checkout.begin_mode = AUTOCOMMIT
+
+    def require_no_snapshot(self) -> None:
+        """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
+
+        Call this method before taking a lock, because an older snapshot would miss the previous lock holder's changes.
+        """
+        self.options.check_writable()
+        if self.options.has_snapshot and self.connection.pgconn.transaction_status != IDLE:
+            raise InvalidInputError(
+                "in a 'repeatable read' or 'serializable' unit of work, this must be the first call", field="isolation"
+            )
+
+    async def share(self) -> sqlalchemy.Connection:
+        """Begin the transaction and share the connection with SQLAlchemy. Call this through `perform`.
+
+        Later transactions that SQLAlchemy starts on its own get the same BEGIN statement and settings.
+        """
+        connection = self.connection
+        if connection.closed:  # SQLAlchemy would silently reconnect.
+            raise UnavailableError
+        connection.is_shared = self._changes_versions = True
+        wrapper = connection.sqlalchemy
+        if not connection.begin or not wrapper.in_transaction():
+            if self.options.read_only and not self.needs_begin and connection.pgconn.transaction_status != IDLE:
+                await connection.command(b"SET TRANSACTION READ ONLY")  # A listener's SQL has begun the transaction.
+            await self.begin()
+            connection.begin = await self._begin_sql()
+            if not wrapper.in_transaction():
+                await call_sqlalchemy(connection.events.begin)
+        return wrapper
+
+    async def end_reading(self) -> None:
+        """End a transaction that the `share` method began for a single read. Call this method through `perform`."""
+        self.connection.begin = b""
+        await call_sqlalchemy(self.connection.sqlalchemy.commit)
+
+    def check_open(self) -> None:
+        """Raise `ClosedError` if the unit of work has ended, or belongs to the parent process."""
+        if self.state is not OPEN or self.process.is_inherited:
+            raise self._unusable_error()
+
+    def check_may_end(self) -> None:
+        """Raise `MeshStorageError` if a savepoint is open, because the transaction cannot end inside a savepoint."""
+        if self.savepoints:
+            raise MeshStorageError(
+                "a unit of work cannot be committed or rolled back inside a savepoint() block; leave the block first"
+            )
+
+    # Committing and rolling back
+
+    async def prepare_commit(self) -> None:
+        """Raise if the transaction cannot be committed now, and flush the session's pending changes."""
+        self.check_open()
+        self.check_may_end()
+        has_failed = self.checkout.failure is not None or self.connection.pgconn.transaction_status == ABORTED
+        if self.session is not None and not has_failed:
+            await self.in_session(self.session.prepare_commit)
+
+    async def commit(self) -> None:  # noqa: C901 - function calls would slow down this hot path
+        """Commit all changes since the last commit or rollback.
+
+        Raises:
+            MeshStorageError: A statement failed, so the transaction was rolled back. That failure is the cause.
+            StorageTimeoutError: The commit is on this server only, unconfirmed by the standby. See `.committed`.
+        """
+        if self.session is not None or self.savepoints or self.state is not OPEN or self.process.is_inherited:
+            await self.prepare_commit()
+        if self.is_waiting and await self._commit_unconnected():
+            return
+        connection = self.checkout.connection
+        options = self.checkout.options
+        status = connection.pgconn.transaction_status
+        has_written, connection.has_written = connection.has_written, False
+        if self.checkout.failure or status == ABORTED:
+            await self._reject_commit()
+        try:
+            # In autocommit mode the work is already committed, so an expired deadline is not an error.
+            is_overdue = connection.deadline is not None and not options.autocommit and connection.is_overdue
+            if status != IDLE or connection.is_shared or options.fence or is_overdue:
+                await self.perform(self._commit)
+        except BaseException as error:
+            self._note_outcome(error)
+            raise
+        finally:
+            if self._changes_versions:  # Notify caches even after an error, because the commit may have succeeded.
+                self.checkout.pool.last_commit = object()
+        self._changes_versions = self.session is not None
+        if self._undo_log is not None:
+            self._end_writes(UndoLog.settle)
+        if self.session is not None:
+            await call_sqlalchemy(self.session.follow_commit, has_written)
+        if options.position:
+            await self._note_position()
+        self._has_ended = self.is_ending and connection.pgconn.transaction_status == IDLE
+        # This commit, or an earlier autocommit statement, was not confirmed by the standby.
+        if connection.unreplicated:
+            connection.unreplicated = False
+            raise committed_locally(None)
+
+    async def rollback(self) -> None:
+        """Roll back all changes since the last commit or rollback."""
+        if self.state is not OPEN or self.process.is_inherited:
+            return
+        if not self._busy.acquire(False):
+            raise self._unusable_error()
+        try:
+            await self._rollback()
+        finally:
+            self._busy.release()
+        if self.checkout.begin_mode is WITH_CHECKOUT and self.connection.is_shared and not self.connection.closed:
+            # The caller may still hold the `Connection`, which would begin with the previous caller's settings.
+            await self.perform(self.begin)
+
+    async def _commit_unconnected(self) -> bool:
+        """Commit a transaction that has sent nothing, and return True, unless it has to connect for the commit."""
+        options = self.options
+        if self._busy.locked():
+            raise self._unusable_error()
+        if self.checkout.failure is not None:
+            await self._reject_commit()
+        if options.fence or options.position:
+            await self.connect()
+            return False
+        options.after(now() - self.opened_at)  # This raises if the timeout has expired.
+        self._end_writes(UndoLog.settle)
+        if self.session is not None:
+            await call_sqlalchemy(self.session.follow_commit, False)
+        return True
+
+    async def _commit(self) -> None:
+        connection = self.checkout.connection
+        fence = self.checkout.options.fence
+        sql = COMMIT[self.checkout.options.durability]
+        if self.checkout.pool.is_distributed and not self.options.read_only:
+            sql = COMMIT_ON_CITUS
+        elif connection.is_shared:
+            sql = NOTICES + b"; " + sql
+        # If the unit of work requires a lease, check that the lease is still held. The check runs even if the
+        # transaction has executed no statement.
+        if fence is not None:
+            sql = b"; ".join((*await self.begin_commands(), fence.check, sql))
+        elif connection.pgconn.transaction_status == IDLE:
+            return
+        wrapper = connection.events.sqlalchemy
+        emits_events = self.checkout.begin_mode >= WITH_EVENTS or (connection.is_shared and events_of(wrapper).commit)
+        if emits_events and wrapper.in_transaction():
+            # Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit.
+            connection.commit_sql = sql
+            try:
+                await call_sqlalchemy(wrapper.commit)
+            finally:
+                connection.commit_sql = b"COMMIT"
+            return
+        # Citus may pass a string of commands on to its workers.
+        if self.is_ending and self._needs_reset() and not self.checkout.pool.is_distributed:
+            await connection.commit_and_reset(sql)
+        else:
+            await connection.command(sql)
+        if wrapper.in_transaction():
+            await call_sqlalchemy(wrapper.commit)  # This only updates SQLAlchemy's transaction state.
+
+    async def _reject_commit(self) -> NoReturn:
+        failure = (
+            self.checkout.failure or self.connection.aborted_by or MeshStorageError("a statement of the session failed")
+        )
+        await self.rollback()
+        if failure.committed != "no":  # An earlier COMMIT failed, and the caller caught its error.
+            raise failure
+        raise not_committed(failure) from failure
+
+    def _note_outcome(self, error: BaseException) -> None:
+        """Record the outcome of a failed COMMIT, and raise a more specific error if `error` does not describe it."""
+        if self.checkout.failure is None:  # The COMMIT was never sent.
+            return
+        connection = self.connection
+        self.checkout.failure = of_commit(error, unreplicated=connection.unreplicated, is_lost=connection.closed)
+        if self.checkout.failure.committed == "no":
+            self._end_writes(UndoLog.undo)
+        if self.checkout.failure is not error and isinstance(error, MeshStorageError):
+            raise self.checkout.failure from error
+
+    async def _rollback(self) -> None:
+        failure = self.checkout.failure
+        self._end_writes(UndoLog.settle if failure and failure.committed == "locally" else UndoLog.undo)
+        self.checkout.failure = None
+        if self.watcher is not None:
+            self.watcher.forget_since(0)
+        if self.is_waiting:
+            if self.session is not None:
+                await call_sqlalchemy(self.session.follow_rollback)
+            return
+        connection = self.connection
+        connection.has_written = False
+        with connection.grace():
+            try:
+                if self.session is not None:
+                    await call_sqlalchemy(self.session.follow_rollback)
+                if connection.sqlalchemy.get_transaction() is not None:
+                    await call_sqlalchemy(connection.sqlalchemy.rollback)
+                if connection.pgconn.transaction_status not in (IDLE, LOST):
+                    await connection.rollback()
+            except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
+                # The server rolls back the transaction of a lost connection, so only the client side needs closing.
+                logger.debug("rollback failed", exc_info=error)
+                await connection.discard()
+            except Exception:  # A listener has prevented the ROLLBACK, and the work must not stay committable.
+                await connection.discard()
+                raise
+
+    def _end_writes(self, end: Callable[[UndoLog], None]) -> None:
+        if self._undo_log is not None:
+            end(self._undo_log)
+            self._undo_log = None
+
+    async def _note_position(self) -> None:
+        self.position = None
+        try:
+            state = await self.server_state()
+        except MeshStorageError as error:  # The commit itself succeeded, so this error is only logged.
+            logger.warning(
+                "could not query the WAL position of the commit",
+                extra={"event": "position", "error": type(error).__name__, "sqlstate": error.sqlstate},
+            )
+            if self.connection.pgconn.transaction_status == IDLE:
+                self.checkout.failure = None
+        else:
+            # With strict durability, the commit normally waits for the WAL flush. That is not certain if a session was
+            # used, because the session may have changed `synchronous_commit` with SET LOCAL.
+            waited = self.options.durability == "strict" and self.session is None
+            self.position = str(state.committed if waited else state.position)
+
+    # Methods that the pool calls on release: `close` if cleanup is needed, and `discard` if the connection is unusable
+
+    def is_idle(self) -> bool:
+        """Return whether the connection is open, outside a transaction, and used by no other thread or task."""
+        connection = self.checkout.connection
+        return connection.pgconn.transaction_status == IDLE and not connection.cancelled and not self._busy.locked()
+
+    def is_reusable(self) -> bool:
+        """Return whether another unit of work can use the connection without any cleanup."""
+        return self.session is None and not self.checkout.connection.is_shared and self.is_idle()
+
+    async def after_interrupt(self) -> None:
+        """Limit cleanup to the grace period. If a statement was cancelled, disconnect so that the server rolls back."""
+        if self.is_waiting:
+            return
+        connection = self.connection
+        connection.deadline = min(now(), connection.deadline or now())
+        if connection.cancelled and not self._busy.locked():
+            await connection.discard()
+
+    def _needs_reset(self) -> bool:
+        return self.checkout.connection.has_session_state or (self.session is not None and self.session.is_exposed)
+
+    async def abandon(self) -> None:
+        """Close a lazy transaction that never acquired a connection."""
+        self.state = RELEASED
+        if self.session is not None:
+            await call_sqlalchemy(self.session.end)
+
+    async def close(self) -> bool:
+        """Roll back uncommitted work, reset the session state, and return whether the connection can be reused."""
+        await join_owned(self)  # A savepoint rollback may still be running if its task was cancelled twice.
+        connection = self.connection
+        session = self.session
+        # Another thread or task may still be using the connection, which is a caller error.
+        is_exclusive = not self._busy.locked()
+        with connection.grace():
+            try:
+                if is_exclusive and session is not None and not self._has_ended:
+                    await call_sqlalchemy(session.detach)
+                if is_exclusive and not self._has_ended:
+                    await self._rollback()
+            finally:
+                if self.state is OPEN:
+                    self.state = RELEASED
+                if session is not None:
+                    await call_sqlalchemy(session.end)
+            if is_exclusive and self.is_idle():
+                await connection.unshare(is_changed=self._needs_reset())
+            if is_exclusive and self.is_idle() and connection.events.needs_checkin:
+                await call_sqlalchemy(connection.events.check_in, True)
+        return is_exclusive and self.is_idle()

@@ -1,0 +1,1 @@
+"""The base classes and helpers of the runtime repositories, which execute handwritten SQL."""

@@ -1,0 +1,61 @@
+"""The base class of the four runtime key-value repositories: state, node states, routing table, runtime config."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from mesh_storage._mapping.row_loader import M
+from mesh_storage._mapping.table_sql import KeyValueStatements
+from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage.aio.repositories._runtime.base import AsyncKeyedRepository
+from mesh_storage.errors import InvalidInputError
+
+
+class AsyncEntryRepository(AsyncKeyedRepository[M]):
+    """A repository of key-value entries."""
+
+    _statements: KeyValueStatements[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
+
+    async def _put(self, key: str, value: object) -> M:
+        entry = await self._put_by(self._statements.put, key, value)
+        assert entry is not None, "an upsert returns its row"
+        return entry
+
+    async def _put_by(self, statement: Statement, key: str, value: object, **parameters: object) -> M | None:
+        """Store a value with `statement`, and return the entry, or None if the statement's condition was not met."""
+        sent, stored = self._statements.check_value(value)
+        sending = {"key": self._statements.check_key.one(key), "value": sent, **parameters}
+        row = await self._transaction.fetch_one(statement, sending)
+        return None if row is None else self._statements.load.of_values((key, stored, *row))
+
+    async def _put_many(self, entries: Mapping[str, object]) -> list[M]:
+        return await self._put_many_by(self._statements.put_many, entries)
+
+    async def _put_many_by(self, statement: Statement, entries: Mapping[str, object], **parameters: object) -> list[M]:
+        arrays, stored = self._arrays(entries)
+        if not entries:
+            return []
+        rows = await self._transaction.fetch_all(statement, {**arrays, **parameters})
+        return self._load_written(entries, arrays["key"], stored, rows)
+
+    def _load_written(self, entries: Iterable[str], sent: list[str], stored: list[Any], rows: list[Row]) -> list[M]:
+        """Combine the sent keys and their values with the returned rows, in the order of `entries`."""
+        keys, *generated = zip(*rows, strict=True)
+        # A distributed database may return the rows in a different order than the input, grouped by shard.
+        if list(keys) != sent:
+            stored = list(map(dict(zip(sent, stored, strict=True)).__getitem__, keys))
+        loaded = self._statements.load.many_of_values(zip(keys, stored, *generated, strict=True))
+        return list(map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))
+
+    def _arrays(self, entries: Mapping[str, object]) -> tuple[dict[str, list[Any]], list[Any]]:
+        """Validate entries and sort them by key, so that concurrent upserts of the same keys cannot deadlock.
+
+        Returns the statement parameters and the stored values.
+        """
+        if not isinstance(entries, Mapping):
+            raise InvalidInputError(f"entries must be a mapping, not {type(entries).__name__}", field="entries")
+        keys = self._statements.check_key.column(list(entries))
+        keys.sort()
+        sent, stored = self._statements.check_values([entries[key] for key in keys], keys)
+        return {"key": keys, "value": sent}, stored

@@ -1,1 +1,0 @@
-"""The statements that combine several direct calls. The queues that collect the calls are in `aio/direct/`."""

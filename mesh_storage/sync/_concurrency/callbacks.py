@@ -1,0 +1,25 @@
+"""Validate and call the functions passed to `run` and `consume`."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+from collections.abc import Callable
+
+from mesh_storage._util.callbacks import check_arguments, check_function, is_function
+from mesh_storage.errors import InvalidInputError
+
+call_work = call_handler = operator.call
+
+
+def check_work(field: str, function: object) -> None:
+    check_function(field, function, "a function")
+    if is_function(inspect.iscoroutinefunction, function):
+        raise InvalidInputError(
+            f"{field} must be a plain function; for a coroutine function, use AsyncMeshStorage", field=field
+        )
+
+
+def check_handler(handle: Callable[..., object]) -> None:
+    check_work("handle", handle)
+    check_arguments("handle", handle, "uow", "delivery")

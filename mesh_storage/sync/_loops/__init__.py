@@ -1,0 +1,1 @@
+"""The loops behind `consume`, `every`, `watch` and `maintain`."""

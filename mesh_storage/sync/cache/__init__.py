@@ -1,1 +1,0 @@
-"""The sync version of `aio/cache/`, generated from that package."""

@@ -1,1 +1,0 @@
-"""The sync version of `aio/direct/`, generated from that package."""

@@ -1,1 +1,0 @@
-"""Building blocks of every repository: basic SQL per table, input validation, row loading and pagination."""

@@ -1,0 +1,127 @@
+"""A tracked read of objects that the session already has, and their relationships after a commit."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import selectinload, with_loader_criteria
+
+from mesh_storage import Node
+from tests.support.helpers import Undo
+from tests.unit_of_work.tracking.models import Rack, Site, Unit
+
+
+def list_ids(entities):
+    return [entity.id for entity in entities]
+
+
+FILTERS = {
+    "attribute": [Rack.units.and_(Unit.id == 2)],
+    "option": [selectinload(Rack.units.and_(Unit.id == 2))],
+    "criteria": [selectinload(Rack.units), with_loader_criteria(Unit, Unit.id == 2)],
+}
+
+
+@pytest.mark.parametrize("load", FILTERS.values(), ids=FILTERS)
+def test_filter_applies_to_a_collection_that_is_already_loaded(storage, raw, load):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        assert uow.repository(Rack).get(1, load=load) is rack
+        rack.units.clear()
+    assert raw.execute("SELECT id FROM units WHERE rack_id = 1").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("filtered", FILTERS.values(), ids=FILTERS)
+@pytest.mark.parametrize("whole", [Rack.units, selectinload(Rack.units)], ids=["attribute", "option"])
+def test_read_without_a_filter_completes_a_filtered_collection(storage, filtered, whole):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=filtered)
+        assert list_ids(rack.units) == [2]
+        assert list_ids(uow.repository(Rack).get(1, load=[whole]).units) == [1, 2]
+
+
+def test_repeated_read_keeps_the_collection_that_the_caller_holds(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        units = rack.units
+        units.append(Unit(id=9, rack_id=1))
+        assert uow.repository(Rack).get(1, load=[Rack.units]).units is units
+    assert list_ids(rack.units) == [1, 2, 9]
+
+
+@pytest.mark.parametrize("is_locked", [False, True], ids=["commit", "lock"])
+def test_related_objects_are_read_again(storage, raw, is_locked):
+    with storage.begin(track_changes=True) as uow:
+        racks = uow.repository(Rack)
+        rack = racks.get(1, load=[Rack.units])
+        first = rack.units[0]
+        if not is_locked:
+            uow.commit()
+        raw.execute("UPDATE units SET name = 'theirs' WHERE id = 1; INSERT INTO units VALUES (9, '', 1)")
+        racks.get(1)
+        racks.get(1, load=[Rack.units], for_update=is_locked)
+        assert (list_ids(rack.units), first.name) == ([1, 2, 9], "theirs")
+
+
+ADDITIONS = {
+    "add": lambda units: units.add(Unit(id=9, rack_id=3)),
+    "put": lambda units: units.put(Unit(id=9, rack_id=3)),
+    "update_many": lambda units: units.update_many(Unit.id == 1, values={"rack_id": 3}),
+}
+
+
+@pytest.mark.parametrize("add", ADDITIONS.values(), ids=ADDITIONS)
+def test_collection_does_not_hide_a_row_that_a_foreign_key_has_added(storage, add):
+    with storage.unit_of_work(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(3, load=[Rack.units])
+        add(uow.repository(Unit))
+        assert len(uow.repository(Rack).get(3, load=[Rack.units]).units) == 2
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(3, load=[Rack.units])
+        add(uow.repository(Unit))
+    assert "units" in sa.inspect(rack).unloaded
+
+
+def test_collection_stays_readable_without_its_deleted_member(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        uow.repository(Unit).delete(rack.units[0])
+    assert list_ids(rack.units) == [2]
+
+
+def test_value_from_before_the_last_commit_can_be_assigned_again(storage, raw):
+    with storage.begin(track_changes=True) as uow:
+        site = uow.repository(Site).get(1)
+        uow.commit()
+        raw.execute("UPDATE sites SET name = 'theirs'")
+        site.name = ""
+    assert raw.execute("SELECT name FROM sites WHERE id = 1").fetchall() == [("",)]
+
+
+def test_read_after_a_commit_reloads_the_loaded_relationships(storage, raw):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units, Rack.site])
+        uow.commit()
+        raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1; UPDATE racks SET site_id = 2 WHERE id = 1")
+        uow.repository(Rack).get(1)
+        assert (list_ids(rack.units), rack.site.id) == ([2], 2)
+
+
+def test_cascade_spares_a_grandchild_that_was_moved_after_a_commit(storage, raw):
+    with storage.begin(track_changes=True) as uow:
+        site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
+        uow.commit()
+        raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
+        uow.repository(Site).delete(site, cascade=True)
+    assert raw.execute("SELECT id FROM units ORDER BY id").fetchall() == [(1,), (4,)]
+
+
+def test_relationships_stay_loaded_after_a_failed_savepoint(storage, node):
+    with storage.begin(track_changes=True) as uow:
+        tracked = uow.nodes.get(node.id, load=[Node.mesh])
+        with suppress(Undo), uow.savepoint():
+            tracked.port = 1
+            raise Undo
+        assert (tracked.port, tracked.mesh.name) == (node.port, "office")
