@@ -6,9 +6,10 @@ from dataclasses import dataclass, fields
 from datetime import datetime, timedelta
 
 from mesh_storage import schema
+from mesh_storage._postgres.error_translation import FREEZE
 from mesh_storage._postgres.replication.wal import ServerState
 from mesh_storage._postgres.statement import Statement
-from mesh_storage.errors import FREEZE, ConfigurationError, MeshStorageError, UnavailableError
+from mesh_storage.errors import ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.models.table_names import TABLES
 from mesh_storage.schema import indexes, table_lookup
 from mesh_storage.schema.migrations.compatibility import HAS_MOVED_RESULTS

@@ -41,7 +41,6 @@ EXCEPTIONS = {
         "aio._concurrency.blocking_calls",
         "aio.storage",
     ): "`AsyncMeshStorage.open` returns an awaitable that yields the storage",
-    ("errors", "models.base"): "a translated database error names the mapped attribute, which is looked up on failure",
 }
 """The imports that close a cycle or go against the order, with the reason for each. None runs at import time."""
 

@@ -13,15 +13,10 @@ import sqlalchemy.exc
 from mesh_storage._adapters.sqlalchemy.listeners import SilentConnection
 from mesh_storage._postgres.connect import session_settings
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import connection_refused
 from mesh_storage.backup import client_tools
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.errors import (
-    ConfigurationError,
-    ConflictError,
-    InvalidInputError,
-    SchemaMismatchError,
-    connection_refused,
-)
+from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError, SchemaMismatchError
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, translated, value
 from mesh_storage.schema.table_lookup import Location

@@ -16,9 +16,10 @@ from mesh_storage._citus.shard_map import IS_DISTRIBUTED_IF_DEPLOYED
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.connect import session_settings
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import translate
 from mesh_storage._postgres.transaction.options import BEGIN_READ_ONLY
 from mesh_storage._util.redaction import as_secret
-from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError, translate
+from mesh_storage.errors import ConfigurationError, MeshStorageError, SchemaMismatchError, UnavailableError
 from mesh_storage.models import alembic_hooks
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import template_guard

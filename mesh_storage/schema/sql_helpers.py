@@ -15,7 +15,7 @@ import sqlalchemy
 import sqlalchemy.exc
 from psycopg import sql
 
-from mesh_storage.errors import translate
+from mesh_storage._postgres.error_translation import translate
 
 Driver: TypeAlias = psycopg.Connection[Any]
 Connection: TypeAlias = Driver | sqlalchemy.Connection

@@ -28,7 +28,7 @@ from mesh_storage import (
     UnavailableError,
     UnitOfWork,
 )
-from mesh_storage.errors import translate
+from mesh_storage._postgres.error_translation import translate
 from tests.support.helpers import Raw, at_commit, backend, opened
 
 CLASSES = [

@@ -13,7 +13,8 @@ from typing import Any
 import psycopg
 
 from mesh_storage._mapping.column_codecs import ColumnCodec
-from mesh_storage.errors import QUOTED, InvalidInputError
+from mesh_storage._postgres.error_translation import QUOTED
+from mesh_storage.errors import InvalidInputError
 
 _DATA_EXCEPTION = "22"
 _PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")

@@ -9,8 +9,9 @@ import re
 
 from mesh_storage._postgres.connect import session_settings
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import connection_refused
 from mesh_storage._util import clock
-from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError, connection_refused
+from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
 
 GRACE_S = 0.4

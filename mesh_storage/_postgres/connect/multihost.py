@@ -29,8 +29,8 @@ from psycopg.pq.abc import PGconn
 
 from mesh_storage._postgres.connect import libpq_env, passwords
 from mesh_storage._postgres.connect.conninfo import PER_HOST, split_hosts
+from mesh_storage._postgres.error_translation import is_connection_limit
 from mesh_storage._util import clock, platforms
-from mesh_storage.errors import is_connection_limit
 
 T = TypeVar("T")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Literal
 
+from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
 from mesh_storage._postgres.replication.wal import ServerState, WalPosition, parse
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util.backoff import Backoff
@@ -12,7 +13,6 @@ from mesh_storage._util.clock import now
 from mesh_storage._util.durations import DAY_S, Duration, check_seconds
 from mesh_storage._util.flags import flag_error
 from mesh_storage.errors import (
-    LOCK_NOT_AVAILABLE,
     ConflictError,
     InvalidInputError,
     MeshStorageError,

@@ -6,18 +6,9 @@ import psycopg
 import sqlalchemy.exc
 import sqlalchemy.orm.exc
 
+from mesh_storage._postgres.error_translation import INTERNAL_ERROR, is_stale_prepared_statement, translate, waited_for
 from mesh_storage._postgres.statement import Statement
-from mesh_storage.errors import (
-    INTERNAL_ERROR,
-    Committed,
-    InvalidInputError,
-    MeshStorageError,
-    StorageTimeoutError,
-    UnavailableError,
-    is_stale_prepared_statement,
-    translate,
-    waited_for,
-)
+from mesh_storage.errors import Committed, InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
 
 DRIVER_ERRORS = (sqlalchemy.exc.StatementError, sqlalchemy.orm.exc.StaleDataError, psycopg.Error)
 

@@ -6,15 +6,10 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
 from mesh_storage._util import clock
 from mesh_storage._util.backoff import Backoff, with_jitter
-from mesh_storage.errors import (
-    LOCK_NOT_AVAILABLE,
-    ConflictError,
-    MeshStorageError,
-    SerializationError,
-    StorageTimeoutError,
-)
+from mesh_storage.errors import ConflictError, MeshStorageError, SerializationError, StorageTimeoutError
 
 logger = logging.getLogger("mesh_storage")
 

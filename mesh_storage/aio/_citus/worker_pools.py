@@ -16,6 +16,7 @@ from mesh_storage._postgres import index_plans
 from mesh_storage._postgres.connect.conninfo import worker_arguments
 from mesh_storage._postgres.connect.session_settings import as_options
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.outage import is_unavailable_or_timed_out
 from mesh_storage._util.clock import now
@@ -25,7 +26,7 @@ from mesh_storage.aio._concurrency.primitives import join_all, join_owned, start
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, ConfigurationError, MeshStorageError
+from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError
 from mesh_storage.settings import Settings
 
 logger = logging.getLogger("mesh_storage")

@@ -14,6 +14,7 @@ from functools import partial
 
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
 from mesh_storage._features.batching.operation import BatchStatement, Operation
+from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.error_mapping import with_outcome
 from mesh_storage._postgres.transaction.options import TransactionOptions
@@ -25,7 +26,7 @@ from mesh_storage.aio._direct.call import AsyncCall, Outcome, copy_error
 from mesh_storage.aio._postgres.connection import AsyncServerConnection
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.errors import LOCK_NOT_AVAILABLE, ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 
 _LOCK_TIMEOUT_MS = 100
 """How long a batch waits for each lock. The limit is long enough for another process's batch to commit. The limit is

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Any
 
 from mesh_storage._features.batching.methods import BatchedMethods
+from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE, TOO_MANY_CONNECTIONS
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.error_mapping import with_outcome
 from mesh_storage._postgres.transaction.options import TransactionOptions
@@ -24,14 +25,7 @@ from mesh_storage.aio._direct.in_flight import AsyncInFlight
 from mesh_storage.aio._direct.key_order import AsyncKeyOrder
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.errors import (
-    LOCK_NOT_AVAILABLE,
-    TOO_MANY_CONNECTIONS,
-    Committed,
-    MeshStorageError,
-    StorageTimeoutError,
-    UnavailableError,
-)
+from mesh_storage.errors import Committed, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
 
 Separately = Callable[[AsyncCall, int | None], Awaitable[Any]]

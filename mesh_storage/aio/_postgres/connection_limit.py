@@ -7,10 +7,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from mesh_storage._postgres.error_translation import TOO_MANY_CONNECTIONS
 from mesh_storage._util.clock import now
 from mesh_storage.aio._concurrency.primitives import start, wait_for_event
 from mesh_storage.aio._postgres.semaphore import AsyncFairSemaphore
-from mesh_storage.errors import TOO_MANY_CONNECTIONS, MeshStorageError
+from mesh_storage.errors import MeshStorageError
 
 _INTERVAL_S = 0.25
 """Seconds between attempts to grow again, and between closing spare connections."""

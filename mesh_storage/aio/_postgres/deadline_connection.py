@@ -31,12 +31,13 @@ from mesh_storage._postgres.abort import abort_in_background
 from mesh_storage._postgres.connect import multihost
 from mesh_storage._postgres.connect.client_timeouts import GRACE_S, POLL_S
 from mesh_storage._postgres.connect.engine_options import time_to_connect
+from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, translate
 from mesh_storage._postgres.statement import Row, check_parameter_count
 from mesh_storage._postgres.types import jsonb
 from mesh_storage._util import clock, platforms
 from mesh_storage.aio._concurrency.primitives import result_within
 from mesh_storage.aio._postgres.socket_wait import MAY_BLOCK_MS, AsyncSocketWaiter
-from mesh_storage.errors import IN_FAILED_TRANSACTION, MeshStorageError, translate
+from mesh_storage.errors import MeshStorageError
 
 T = TypeVar("T")
 

@@ -34,6 +34,7 @@ from mesh_storage._postgres.connect import passwords, session_settings
 from mesh_storage._postgres.connect.client_timeouts import check_open, exhausted, response_timeout, unreachable
 from mesh_storage._postgres.connect.engine_options import connect_before
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import TOO_MANY_CONNECTIONS
 from mesh_storage._postgres.observer_protocols import PoolObserver
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.slow_log import SlowLog
@@ -59,7 +60,7 @@ from mesh_storage.aio._postgres.engine import create_engine
 from mesh_storage.aio._postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio._postgres.transaction import NO_CONNECTION, AsyncTransaction
 from mesh_storage.aio._postgres.transaction_setup import Pooler
-from mesh_storage.errors import TOO_MANY_CONNECTIONS, MeshStorageError, StorageTimeoutError, UnavailableError
+from mesh_storage.errors import MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
 
 _MAX_PROBE_CONNECTIONS = 64

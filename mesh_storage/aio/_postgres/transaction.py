@@ -22,6 +22,7 @@ from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTrack
 from mesh_storage._citus.number_reserve import NumberReserve
 from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._mapping.session_path.session_class import SessionFactory
+from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
 from mesh_storage._postgres.replication.wal import SERVER_STATE, ServerState, server_state
 from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
 from mesh_storage._postgres.transaction.error_mapping import (
@@ -59,15 +60,12 @@ from mesh_storage.aio._postgres.connection import AsyncServerConnection
 from mesh_storage.aio._postgres.deadline_connection import ABORTED, IDLE, LOST
 from mesh_storage.aio._postgres.transaction_setup import Pooler, begin_through, local_settings
 from mesh_storage.errors import (
-    IN_FAILED_TRANSACTION,
-    NOT_SUPPORTED,
     ClosedError,
     Committed,
     InvalidInputError,
     MeshStorageError,
     StorageTimeoutError,
     UnavailableError,
-    translate,
 )
 from mesh_storage.models.change_watcher import ChangeWatcher
 from mesh_storage.models.object_rollback import UndoLog

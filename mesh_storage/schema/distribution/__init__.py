@@ -10,8 +10,9 @@ from dataclasses import dataclass
 import psycopg
 
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util.redaction import as_secret
-from mesh_storage.errors import ConfigurationError, ConflictError, translate
+from mesh_storage.errors import ConfigurationError, ConflictError
 from mesh_storage.schema import deploy
 from mesh_storage.schema.distribution import plan, preflight
 from mesh_storage.schema.distribution.plan import COLUMNS, LOCAL, SEQUENTIAL, Catalog, summarize

@@ -17,8 +17,9 @@ from pydantic import SecretStr
 
 from mesh_storage._adapters.alembic import get_command, get_options
 from mesh_storage._adapters.alembic_lock import claim_environment, nested_in
+from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util.redaction import as_secret
-from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError, translate
+from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.models import alembic_hooks, name_collisions, table_names
 from mesh_storage.schema import deploy
 from mesh_storage.schema.migrations import (

@@ -11,7 +11,7 @@ import sqlalchemy
 from sqlalchemy import event
 
 from mesh_storage._postgres.connect.engine_options import engine_arguments
-from mesh_storage.errors import connection_refused
+from mesh_storage._postgres.error_translation import connection_refused
 from mesh_storage.sync._postgres.deadline_connection import DeadlineConnection
 
 
