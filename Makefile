@@ -53,11 +53,11 @@ service: install ## Run the example service and its live dashboard on a separate
 	cd examples && ../$(BIN)/python -m service --play
 
 test: install ## Run the quick tests, or selected tests: make test T=tests/backup
-	@$(if $(T),,echo "This takes 3 to 4 minutes on two cores. Failures are reported as they occur.")
+	@$(if $(T),,echo "This takes about 3 minutes on two cores. Failures are reported as they occur.")
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal $(or $(T),-m 'not slow and not extended')
 
 test-slow: install ## Run the other tests: timers, dedicated servers, subprocesses, backups, migrations, crashes, PgBouncer, benchmarks
-	@echo "This takes about 30 minutes on two cores."
+	@echo "This takes about 50 minutes on two cores."
 	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal -m 'slow or extended' --ignore tests/chaos
 	@# These tests check the library's time limits, so they must not compete with more workers than there are cores.
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m 'slow or extended' tests/chaos

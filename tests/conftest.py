@@ -106,12 +106,25 @@ def allow_open_files() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Choose an API for each quick test, and skip those marked `one_server` if the databases are distributed."""
+    """Choose the variant of each quick test, and skip those marked `one_server` if the databases are distributed."""
     both_apis.defer_second_api(items)
+    defer_further_cases(items)
     if os.environ.get("MESH_STORAGE_TEST_DISTRIBUTE") == "1":
         for item in items:
             if item.get_closest_marker("one_server"):
                 item.add_marker(pytest.mark.skip(reason="not supported on Citus; see docs/citus.md"))
+
+
+def defer_further_cases(items: list[pytest.Item]) -> None:
+    """Of each parametrized test that needs a database, leave all cases but the first to `make test-slow`."""
+    covered: set[str] = set()
+    for item in items:
+        is_quick = not any(item.get_closest_marker(name) for name in ("slow", "extended", "skip"))
+        if is_quick and "mesh_storage_databases" in item.fixturenames:
+            function, _, _ = item.nodeid.partition("[")
+            if function in covered:
+                item.add_marker(pytest.mark.extended)
+            covered.add(function)
 
 
 def pytest_collection_finish() -> None:

@@ -69,7 +69,7 @@ def find_uses(tree: ast.AST) -> Iterator[tuple[int, str, bool]]:
                 paths += [argument.value for argument in arguments if isinstance(argument, ast.Constant)]
             case ast.Subscript(slice=ast.Constant(key)):
                 paths.append(key)
-            case ast.alias(path) | ast.ImportFrom(str(path)):
+            case ast.alias(path) | ast.ImportFrom(str(path)) if not path.startswith("mesh_storage."):
                 paths += [part for part in path.split(".") if _PRIVATE.fullmatch(part)]
             case _:
                 continue

@@ -157,6 +157,7 @@ def test_async_mirror_wait_reports_changes_made_while_task_was_busy(run_at_rest:
     run_at_rest(work)
 
 
+@pytest.mark.extended
 def test_loading_large_mirror_does_not_block_event_loop(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.begin() as uow:

@@ -92,6 +92,7 @@ def test_backup_can_be_restored_across_postgres_major_versions(
         assert contents(server_of(url)) == there.contents
 
 
+@pytest.mark.extended
 def test_backup_excludes_rows_written_after_its_snapshot(
     storage: MeshStorage, server: Server, bare: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,6 +219,7 @@ def test_backup_reports_missing_read_privilege_or_connection_limit(
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_exception_in_progress_callback_aborts_backup(
     storage: MeshStorage, mesh_storage_url: str, tmp_path: Path
 ) -> None:
@@ -258,6 +260,7 @@ def test_sync_and_async_backup_and_restore_signatures_match(name: str) -> None:
     assert inspect.iscoroutinefunction(other)
 
 
+@pytest.mark.extended
 def test_async_backup_and_restore_report_progress_on_event_loop_thread(
     mesh_storage_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:

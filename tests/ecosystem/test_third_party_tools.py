@@ -147,6 +147,7 @@ def test_marshmallow_and_column_attrs_serialization_omit_join_key_hash(mesh_stor
         assert "scrypt" not in str(shown)
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")
 def test_pandas_read_sql_sees_uncommitted_rows_through_session_connection(mesh_storage: MeshStorage) -> None:
     import pandas as pd

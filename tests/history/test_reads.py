@@ -63,6 +63,7 @@ def check_case(case, databases):
     return excess
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("always_batched", "no_timers")
 @pytest.mark.parametrize(("history", "variant"), RUNS)
 def test_calls_read_only_their_own_rows(mesh_storage_databases, service, history, variant):

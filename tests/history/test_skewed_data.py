@@ -39,6 +39,7 @@ def count_rows(databases, service, variant, cases):
         ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("variant", "cases"),
     [

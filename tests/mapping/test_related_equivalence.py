@@ -304,11 +304,13 @@ def test_related_rows_match_plain_session(storage, variant, scenario):
     compare(storage, VARIANTS[variant], scenario)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "variant"), [*enumerate([*VARIANTS] * 2)])
 def test_random_rearrangements_match_plain_session(storage, seed, variant):
     compare(storage, VARIANTS[variant], partial(rearrange, seed=seed))
 
 
+@pytest.mark.extended
 def test_sets_and_dynamic_collections_match_plain_session(storage):
     compare(storage, SETS, replace_collections)
     for scenario in (add_with_shared_rows, assign_parents, delete_parent):

@@ -264,6 +264,7 @@ def test_in_filter_value_invalid_for_column_type_raises_invalid_input(uow, crite
         uow.repository(Token).count(criterion)
 
 
+@pytest.mark.extended
 def test_long_in_list_is_not_prepared_and_oversized_list_is_rejected(uow):
     tokens, times = (
         uow.repository(Token),

@@ -56,6 +56,7 @@ def test_signal_handler_can_open_unit_of_work(storage: MeshStorage) -> None:
     assert storage.health().pool_in_use == 0
 
 
+@pytest.mark.extended
 def test_finalizer_can_open_and_close_unit_of_work(storage: MeshStorage) -> None:
     class Cyclic:
         def __init__(self) -> None:

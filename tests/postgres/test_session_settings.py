@@ -184,6 +184,7 @@ def test_unusual_database_defaults_do_not_change_behavior_behind_pgbouncer(mesh_
         check(storage)
 
 
+@pytest.mark.extended
 def test_migrations_create_heap_tables_regardless_of_default_access_method(mesh_storage_databases: Databases) -> None:
     with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url, autocommit=True) as admin:
         admin.execute("CREATE ACCESS METHOD columnar TYPE TABLE HANDLER heap_tableam_handler")

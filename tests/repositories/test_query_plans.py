@@ -164,6 +164,7 @@ def check_clocks(sql: str) -> None:
         assert not re.search(r"RETURNING [^()]*\b(now|clock_timestamp)\(\)", update), sql
 
 
+@pytest.mark.extended
 def test_update_reads_the_clock_only_where_citus_accepts_it(unchanged_url: str, executed: Executed) -> None:
     with MeshStorage.open(unchanged_url) as storage:
         for name, (work, _) in METHODS.items():
@@ -200,6 +201,7 @@ def plans_made(url: str, work: Work) -> int:
 # executions, unless the custom plans appear to be cheaper.
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SETTLING)
 def test_repeated_single_delivery_settling_reuses_generic_plan(url: str, name: str) -> None:
     assert plans_made(url, partial(SETTLING[name], fleet_leases(keyed=False)[:1])) <= 5
@@ -246,6 +248,7 @@ def test_prepared_criteria_switch_to_index_scan_after_table_grows(mesh_storage_u
         assert eventually(lambda: not is_scanned(), 20)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", [1, 50])
 def test_repeated_claims_on_long_queue_reuse_generic_plan(mesh_storage_url: str, limit: int) -> None:
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:

@@ -105,6 +105,7 @@ QUICK = settings(
 )
 
 
+@pytest.mark.extended
 @QUICK
 @example(place=("keyword", "t"), columns=["execute"], value="a")
 @example(place=("keywords", "t"), columns=["begin", "loop", 'a"b'], value="a")

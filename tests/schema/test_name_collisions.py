@@ -43,6 +43,7 @@ def test_stored_table_collides_under_every_library_name(url: str) -> None:
         execute(url, f"DROP TABLE {name}")
 
 
+@pytest.mark.extended
 def test_stored_table_collides_with_table_of_a_later_revision(url: str) -> None:
     schema.upgrade(url, "0026")
     execute(url, "CREATE TABLE mesh_outcomes (message_id text, receiver text)")
@@ -70,6 +71,7 @@ def test_stub_with_text_key_and_pending_column_does_not_collide(
     Environment(tmp_path, table.metadata).check(mesh_storage_url)
 
 
+@pytest.mark.extended
 def test_stubs_and_reflections_do_not_collide(mesh_storage_url: str, tmp_path: Path) -> None:
     reflected = MetaData()
     reflected.reflect(engine_of(mesh_storage_url))

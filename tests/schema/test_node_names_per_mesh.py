@@ -32,6 +32,7 @@ def test_downgrade_renames_nodes_that_share_a_name_only_with_discard(mesh_storag
         execute(mesh_storage_url, "UPDATE nodes SET node_name = 'same', mesh_id = NULL")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("create", "remove", "named"),
     [

@@ -58,6 +58,7 @@ assert context.script is script
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", ["", "import alembic.autogenerate, alembic.command"], ids=["alone", "after Alembic"])
 def test_import_changes_no_class_of_alembic_and_no_global_listener(first):
     program = [sys.executable, "-c", COMPARISON.format(first=first)]
@@ -88,6 +89,7 @@ def test_commands_that_start_together_migrate_their_own_databases(mesh_storage_d
             assert rows(url, "TABLE seeds") == rows(url, "SELECT current_database()::text")
 
 
+@pytest.mark.extended
 def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url, tmp_path):
     environment = Environment(tmp_path)
     (tmp_path / "env.py").write_text(PLAIN)
@@ -114,6 +116,7 @@ asyncio.run(greenlet_spawn(schema.run_migrations, context, MetaData()))
 """
 
 
+@pytest.mark.extended
 def test_migration_in_a_greenlet_leaves_alembic_unchanged(mesh_storage_databases, tmp_path):
     before = dict(vars(EnvironmentContext))
     environment = Environment(tmp_path)

@@ -69,6 +69,7 @@ def test_incompatible_newer_schema_error_names_required_release(mesh_storage_url
             call(mesh_storage_url)
 
 
+@pytest.mark.extended
 def test_backup_of_newer_schema_is_restorable_by_current_release(
     later_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
@@ -81,6 +82,7 @@ def test_backup_of_newer_schema_is_restorable_by_current_release(
             assert uow.state.get("key").value == b"value"
 
 
+@pytest.mark.extended
 def test_backup_of_newer_schema_includes_unknown_library_tables(
     later_url: str, mesh_storage_databases: Databases, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -180,6 +182,7 @@ def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: 
     assert contents(mesh_storage_url) == before
 
 
+@pytest.mark.extended
 def test_downgrade_rejects_unknown_or_later_target_revision(mesh_storage_url: str) -> None:
     schema.downgrade(BEFORE, mesh_storage_url)
     with pytest.raises(SchemaMismatchError, match=r"out of date.*mesh-storage upgrade"):

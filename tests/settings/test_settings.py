@@ -291,6 +291,7 @@ def test_password_authentication_works_from_every_source_without_leaking(
         assert storage.health().ok
 
 
+@pytest.mark.extended
 def test_open_storage_does_not_leak_password_after_password_rotation(with_password: str) -> None:
     with (
         MeshStorage.open(f"postgresql://mesh:{CANARY}@{with_password}") as storage,

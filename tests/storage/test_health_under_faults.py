@@ -74,6 +74,7 @@ def test_incompatible_schema_revision_fails_health_check_and_open(
         MeshStorage.open(mesh_storage_url)
 
 
+@pytest.mark.extended
 def test_health_reports_collation_version_mismatch_with_repair_steps(mesh_storage_url: str) -> None:
     """This simulates an upgrade of the server image, after which an index with a changed sort order can miss rows."""
     with psycopg.connect(mesh_storage_url, autocommit=True) as admin:

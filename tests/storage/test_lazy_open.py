@@ -32,6 +32,7 @@ def open_lazily(request):
             yield lambda url, **options: Blocking(AsyncMeshStorage.open(url, lazy=True, **options), loop)
 
 
+@pytest.mark.extended
 def test_schema_is_checked_on_each_use_until_it_exists(open_lazily, mesh_storage_databases):
     with mesh_storage_databases.fresh(with_schema=False) as url:
         storage = open_lazily(url)

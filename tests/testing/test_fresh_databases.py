@@ -95,6 +95,7 @@ def test_database_url_must_point_to_postgres_server(url: str, monkeypatch: pytes
         pass
 
 
+@pytest.mark.extended
 def test_fresh_database_is_created_despite_monitor_connected_to_template(
     connect: dict[str, Any], monitor: list[Raw]
 ) -> None:

@@ -40,7 +40,7 @@ def check(tmp_path, monkeypatch):
 def test_private_name_is_accepted_only_in_an_adapter(check, source) -> None:
     (message,) = check(source)
     assert "move this use to mesh_storage/_adapters/" in message
-    assert check(source, "mesh_storage/adapters/linted.py") == []
+    assert check(source, "mesh_storage/_adapters/linted.py") == []
 
 
 def test_own_private_names_are_accepted(check) -> None:

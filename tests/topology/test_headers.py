@@ -15,6 +15,7 @@ from tests.topology.import_twice import FILES, REASONS
 VERSIONS = [version for version in RELEASES if version != "0.1.0"]  # That release has no importer.
 
 
+@pytest.mark.extended
 def test_import_gives_the_frozen_results(mesh_storage, tmp_path):
     assert import_twice.import_twice(mesh_storage, tmp_path) == {text: case["now"] for text, case in FILES.items()}
 

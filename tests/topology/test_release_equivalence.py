@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import random
 
+import pytest
+
 from tests.rolling.conftest import RELEASES, taken
 from tests.topology import import_each
 
@@ -48,6 +50,12 @@ def format_graphml(rows):
     return f'<graphml>{keys}<graph edgedefault="directed">{nodes}</graph></graphml>'
 
 
+def drop_new_columns(rows):
+    """Remove the columns that the release does not export. By our naming rule, they begin with `mesh_`."""
+    return [{column: value for column, value in row.items() if not column.startswith("mesh_")} for row in rows]
+
+
+@pytest.mark.extended
 def test_import_matches_the_release_without_synonyms(mesh_storage, mesh_storage_url, tmp_path_factory):
     generator = random.Random(2)
     directory = tmp_path_factory.mktemp("files")
@@ -63,4 +71,8 @@ def test_import_matches_the_release_without_synonyms(mesh_storage, mesh_storage_
     expected = json.loads(output.splitlines()[-1])
     assert {is_accepted for is_accepted, *_ in expected.values()} == {True, False}
     for name, result in import_each.import_each(mesh_storage, directory).items():
-        assert result == expected[name], (directory / name).read_text()
+        is_accepted, nodes, routes = result
+        assert [is_accepted, drop_new_columns(nodes), drop_new_columns(routes)] == expected[name], (
+            "version 0.2.0 imports this file differently; begin the name of a new column with mesh_, or else "
+            f"restore the earlier result in mesh_storage/topology/:\n{(directory / name).read_text()}"
+        )

@@ -235,6 +235,7 @@ def test_health_reports_timeout_promptly_when_server_is_frozen(local: MeshStorag
 
 
 # In the async API, a task is canceled instead of interrupted.
+@pytest.mark.extended
 @pytest.mark.parametrize("local", ["sync"], indirect=True)
 @repeat_if_slow
 def test_keyboard_interrupt_does_not_wait_for_frozen_server(local: MeshStorage) -> None:

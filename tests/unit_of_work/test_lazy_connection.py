@@ -145,6 +145,7 @@ def servers(programs):
         yield replication
 
 
+@pytest.mark.extended
 @without_pooler
 def test_replica_block_holds_a_connection_only_from_its_first_statement(open_storage, servers):
     settings = {"replica_url": servers.url(*servers.standbys), "replica_pool_size": 1, "replica_timeout": 10}

@@ -133,6 +133,7 @@ CALLS: dict[str, Callable[[Any, dict[str, str]], Any]] = {
 }
 
 
+@pytest.mark.extended
 def test_cached_reads_return_same_results_and_errors_as_repositories(
     storage: MeshStorage, cached: Cached, statements: list[str]
 ) -> None:
@@ -320,6 +321,7 @@ def test_cache_is_invalidated_by_truncate(storage: MeshStorage, cached: Cached, 
     assert cached.routing_table.all() == {}
 
 
+@pytest.mark.extended
 def test_cache_sees_change_of_20000_rows(cached: Cached, raw: Raw) -> None:
     assert cached.state.find("20000") is None
     raw.execute("INSERT INTO mesh_state (key, value) SELECT number::text, '' FROM generate_series(1, 20000) AS number")

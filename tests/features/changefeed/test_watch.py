@@ -243,6 +243,7 @@ def test_cursor_can_be_stored_in_same_transaction_that_reads_changes(storage: Me
 # Large batches
 
 
+@pytest.mark.extended
 def test_watch_splits_large_snapshot_into_batches_of_at_most_1000(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("state", "runtime_config", poll=POLL)
     start = next(watch).cursor
@@ -289,6 +290,7 @@ def test_watch_ends_when_storage_is_closed(open_storage: Open, mesh_storage_url:
             storage.watch("state")
 
 
+@pytest.mark.extended
 def test_watch_holds_no_connection_between_batches(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage:
         watches = [storage.watch("state", poll=POLL) for _ in range(3)]

@@ -34,6 +34,7 @@ def fill(raw: Raw, count: int) -> None:
 # Outages
 
 
+@pytest.mark.extended
 def test_watch_recovers_when_session_is_terminated_during_large_batch(
     storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -55,6 +56,7 @@ def test_watch_recovers_when_session_is_terminated_during_large_batch(
     assert next(parts) > 30_000 / 250
 
 
+@pytest.mark.extended
 def test_full_disk_during_watch_raises_error_and_keeps_connection_usable(
     storage: MeshStorage, raw: Raw, monkeypatch: pytest.MonkeyPatch
 ) -> None:

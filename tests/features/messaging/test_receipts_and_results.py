@@ -216,6 +216,7 @@ def test_result_stored_by_handler_is_rolled_back_if_handler_raises(storage: Mesh
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("key", [None, "k"])
 def test_claim_reaches_live_message_after_large_backlog_of_expired_deliveries(
     storage: MeshStorage, raw: Raw, key: str | None

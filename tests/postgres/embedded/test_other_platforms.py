@@ -137,6 +137,7 @@ def test_bundled_server_is_refused_on_windows(tmp_path: Path, monkeypatch: pytes
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_bundled_server_is_importable_without_posix_modules() -> None:
     python(
         "import socket, sys, mesh_storage._postgres.connect.libpq_env\n"

@@ -342,6 +342,7 @@ def other_url(mesh_storage_databases):
         yield made
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("track_changes", [True, False])
 @pytest.mark.parametrize(
     ("api", "examples"),
