@@ -758,9 +758,11 @@ class AsyncMeshStorage(AsyncStorageView):
             options.check()
         context = AsyncUnitOfWorkContext(self, self._pool, options, commits)
         context.is_callers = not read_only
-        if track_changes is not None and not isinstance(track_changes, bool):
+        if track_changes is None:
+            track_changes = self._pool.sessions.track_changes
+        elif not isinstance(track_changes, bool):
             raise flag_error("track_changes", track_changes)
-        context.track_changes = self._pool.sessions.track_changes if track_changes is None else track_changes
+        context.track_changes = track_changes
         # A listener that selects a tenant at checkout must see the context in which the block is opened.
         context.is_lazy = not self._pool.listeners.current().sets_state_at_checkout
         if replica is not False or after is not None or max_lag is not None:

@@ -66,21 +66,22 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             )
         self._started_at = now()
         self._is_open = True
-        observer = self._pool.observer
+        pool = self._pool
+        observer = pool.observer
         self._telemetry = telemetry = (
             None if observer is None or self._options.overflow or not self.is_observed else observer.begin(self.retry)
         )
         try:
             if self.is_lazy:
-                if not self._pool.is_ready():
-                    await self._pool.make_ready(self._options.timeout)
-                transaction = self.transaction_class(self._pool, NO_CONNECTION, self._options)
+                if not pool.is_ready():
+                    await pool.make_ready(self._options.timeout)
+                transaction = self.transaction_class(pool, NO_CONNECTION, self._options)
                 transaction.is_waiting = True
                 transaction.opened_at = self._started_at
                 if self.reader is not None:
                     transaction.acquire_replica = self.reader.acquire
             else:
-                transaction = await (self.reader or self._pool).acquire(self._options)
+                transaction = await (self.reader or pool).acquire(self._options)
         except BaseException as error:
             self._is_open = False
             if telemetry is not None:
@@ -112,7 +113,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                 if error is None and self._commits:
                     transaction.is_ending = True
                     await self._uow.commit()
-                elif error is not None or transaction.session is not None or transaction.connection.has_written:
+                elif (
+                    error is not None or transaction.session is not None or transaction.checkout.connection.has_written
+                ):
                     await self._leave_uncommitted(error)
             finally:
                 self._is_open = False

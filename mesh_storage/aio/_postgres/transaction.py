@@ -400,13 +400,14 @@ class AsyncTransaction:
 
     async def begin_commands(self) -> tuple[bytes, ...]:
         """Return the commands to send before the next statement to begin the transaction, if any."""
-        connection = self.checkout.connection
-        pooler = self.checkout.pool.pooler
-        if self.checkout.begin_mode >= WITH_EVENTS:
+        checkout = self.checkout
+        connection = checkout.connection
+        pooler = checkout.pool.pooler
+        if checkout.begin_mode >= WITH_EVENTS:
             await self._begin_with_events()
         if connection.pgconn.transaction_status != IDLE:
             return ()
-        statements = build_begin(self.checkout.options.isolation, read_only=self.checkout.options.read_only)
+        statements = build_begin(checkout.options.isolation, read_only=checkout.options.read_only)
         if pooler is not None or connection.deadline is not None:
             statements += await local_settings(connection, pooler)
         if pooler is None:

@@ -216,7 +216,9 @@ def _claim_of_several(also: str = "") -> Statement:
 
 
 CLAIM_OF_SEVERAL = _claim_of_several()
-"""The variant of `CLAIM` for several receivers. A distributed database rejects this statement."""
+"""The variant of `CLAIM` for several receivers, which a distributed database rejects. `near` takes their deliveries
+from the oldest due ones of all receivers, whose range `ahead` measures. If there are too few, `heads` finds the first
+delivery of each receiver, and `far` locks the oldest of their `candidates`."""
 
 
 @cache
