@@ -45,7 +45,7 @@ def _compare_claims() -> Comparisons:
     separate: list[Step] = [(claim.CLAIM, terms | {"receiver": receiver}) for receiver in _RECEIVERS]
     batch = _as_arrays({"count": 1, "lease": lease, "attempts": 9}, len(_RECEIVERS))
     return {
-        "CLAIM": (separate[:1], [(claim.CLAIM_OF_SEVERAL, terms | {"receiver": _RECEIVERS[:1]})]),
+        "CLAIM": (separate[:1], [(claim.CLAIM_OF_MANY, terms | {"receiver": _RECEIVERS[:1]})]),
         "claim_each": (
             [(claim.claim_each(on_shard=False), batch | {"receiver": _RECEIVERS, "largest": 999})],
             separate,

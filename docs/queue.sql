@@ -67,7 +67,7 @@ LEFT JOIN LATERAL (
 ) AS m ON true
 ORDER BY d.due_at, d.seq;
 
--- name: CLAIM_OF_SEVERAL
+-- name: CLAIM_OF_MANY
 -- plan: FORCED
 -- The variant of `CLAIM` for several receivers, which a distributed database rejects. `near` takes their deliveries
 -- from the oldest due ones of all receivers, whose range `ahead` measures. If there are too few, `heads` finds the

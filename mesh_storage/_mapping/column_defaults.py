@@ -92,6 +92,7 @@ class Columns:
         self.kept_if_unset = self.ours & named(lambda column: column.info.get("kept_if_unset"))
         """The attributes that `update` leaves alone if the object has no value for them."""
         self.kept_if_none = self.ours & named(lambda column: column.info.get("kept_if_none"))
+        """The attributes that `update` also leaves alone if they are None."""
         self.differing = [(name, other) for name in self.ours if (other := columns[name].info.get("differs_from"))]
         """The pairs of attributes whose values must not be equal."""
         by_server = named(

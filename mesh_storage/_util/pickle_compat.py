@@ -25,6 +25,7 @@ _FORMER_MODULES = {
     "statements.pages": ("_mapping.pagination", "Page"),
     "statements.removal": ("_features.retention_sql", "Maintained"),
     "postgres.types.value_size": ("_postgres.types.value_size", "CallTooLargeError"),
+    "util.redaction": ("_util.redaction", "Secret"),
 }
 """Maps each removed module to its replacement and to the class names that old pickles may refer to."""
 SOURCE_MODULES: dict[type, str] = {}

@@ -195,7 +195,8 @@ def column_of(kind: Kind, header: str) -> Column | None:
 
 def list_examples(names: list[str], limit: int = 3) -> str:
     """Return the first names for a message, and the number of the others."""
-    return ", ".join(map(quoted, names[:limit])) + f" and {len(names) - limit:,} more" * (len(names) > limit)
+    shown = ", ".join(map(quoted, names[:limit]))
+    return f"{shown} and {len(names) - limit:,} more" if len(names) > limit else shown
 
 
 def count_rows(number: int, kind: Kind) -> str:

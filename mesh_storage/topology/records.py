@@ -106,7 +106,7 @@ class InvalidFileError(InvalidInputError):
 def raise_problems(source: str, problems: list[Problem], warnings: list[str]) -> None:
     """Raise `InvalidFileError` if there are any problems. The message includes the warnings, which may explain them."""
     if problems:
-        count = f"{len(problems):,} problem{'s' * (len(problems) > 1)}"
+        count = f"{len(problems):,} problem{'s' if len(problems) > 1 else ''}"
         lines = _group_problems(problems)
         lines += [f"  warning: {warning}" for warning in warnings]
         error = InvalidFileError("\n".join([f"{source} has {count}, so nothing was stored:", *lines]), field="path")
@@ -132,7 +132,7 @@ def _group_problems(problems: list[Problem]) -> list[str]:
 
 def list_locations(locations: list[str]) -> str:
     """Return the first few locations for a message."""
-    return ", ".join(locations[:_EXAMPLES]) + ", ..." * (len(locations) > _EXAMPLES)
+    return ", ".join(locations[:_EXAMPLES]) + (", ..." if len(locations) > _EXAMPLES else "")
 
 
 def unreadable(source: str, cause: str) -> InvalidInputError:

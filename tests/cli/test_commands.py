@@ -225,7 +225,7 @@ def test_cli_help_does_not_import_heavy_dependencies(arguments: list[str]) -> No
     )
     done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True)
     modules = set(done.stderr.split())
-    placeholders = (FORMER_PACKAGE, "mesh_storage.postgres")
+    placeholders = (FORMER_PACKAGE, "mesh_storage.postgres", "mesh_storage.util")
     own = {name for name in modules if name.startswith("mesh_storage.") and not name.startswith(placeholders)}
     light = (
         "cli",

@@ -57,7 +57,7 @@ ONE_SERVER = (
     enqueue_sql.ENQUEUE.single_server,
     PURGE.single_server,
     heartbeat_sql.MARK_LOST.single_server,
-    claim_sql.CLAIM_OF_SEVERAL,
+    claim_sql.CLAIM_OF_MANY,
     claim_sql.claim_deliverable(many_receivers=False, is_single_server=True),
     *(claim_sql.claim_deliverable(many_receivers=True, is_single_server=is_single) for is_single in (False, True)),
     *(

@@ -52,6 +52,12 @@ def test_internal_types_keep_old_module_path_in_pickles(value: object, former: s
     assert pickle.loads(pickle.dumps(value)) == value  # noqa: S301 - the test's own data
 
 
+def test_url_with_a_password_keeps_its_pickle_path() -> None:
+    with mesh_storage.MeshStorage.open("postgresql://user:secret@127.0.0.1:1/db", lazy=True) as storage:
+        assert named_class(type(storage.url)) == [b"cmesh_storage.util.redaction", b"Secret"]
+        assert pickle.loads(pickle.dumps(storage.url)) == storage.url  # noqa: S301 - the test's own data
+
+
 def test_error_for_a_large_call_keeps_its_pickle_path() -> None:
     error = CallTooLargeError("too large", field="values")
     assert named_class(type(error)) == [b"cmesh_storage.postgres.types.value_size", b"CallTooLargeError"]

@@ -5,7 +5,6 @@ Under asyncio, everything in this module runs in SQLAlchemy's greenlet, so that 
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -119,8 +118,14 @@ class ListenerCursor:
             )
         return self._rows
 
+    def _is_offered(self, sql: object, parameters: object) -> bool:
+        if self._offered is None:
+            return False
+        offered_sql, offered_parameters = self._offered
+        return sql is offered_sql or parameters is offered_parameters
+
     def execute(self, sql: Any, parameters: Any = None, **options: Any) -> ListenerCursor:
-        if self._offered is not None and any(map(operator.is_, self._offered, (sql, parameters))):
+        if self._is_offered(sql, parameters):
             self._rows, self._result = self._send(self._statement.with_sql(sql.encode()), parameters)
         else:
             self._result = None

@@ -123,7 +123,7 @@ class _Ack(Operation):
             return None
 
         def split(rows: list[Row]) -> list[Row | None]:
-            removed = {row[:2] for row in rows}
+            removed = {(receiver, message_id) for receiver, message_id, *_ in rows}
             outcomes = [() if keys and removed.issuperset(keys) else None for keys in keys_by_call]
             settled = sum(len(keys) for keys, outcome in zip(keys_by_call, outcomes, strict=True) if outcome == ())
             if settled < len(rows):

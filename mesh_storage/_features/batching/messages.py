@@ -47,13 +47,15 @@ class _Insert(Operation):
         ids: list[str | None] = []
         keys: dict[str, str | None] = {}
         for position, encoded in enumerate(encode_valid(items, _encode)):
-            ids.append(None)
             if encoded is None:
+                ids.append(None)
                 continue
             message_id, _, _, content, *_, key = encoded
             # Sends with different ordering keys can have the same id.
-            if len(content) <= MAX_VALUE_SIZE and message_id not in by_id:
-                ids[position] = message_id
+            if len(content) > MAX_VALUE_SIZE or message_id in by_id:
+                ids.append(None)
+            else:
+                ids.append(message_id)
                 by_id[message_id] = (*encoded, position)
                 keys[message_id] = key
         if not by_id:

@@ -53,8 +53,9 @@ def parse_selector(selector: object) -> list[Requirement]:
 
 
 def _convert_item(key: str, accepted: Any) -> Requirement:
-    kind = accepted.__class__
-    values = accepted if issubclass(kind, Collection) and not issubclass(kind, (str, bytes, Mapping)) else [accepted]
+    values: Collection[object] = [accepted]
+    if isinstance(accepted, Collection) and not isinstance(accepted, (str, bytes, Mapping)):
+        values = cast("Collection[object]", accepted)
     return Requirement(key, tuple(sorted({labels.check_value("selector", key, value) for value in values})))
 
 

@@ -32,7 +32,7 @@ def find_stored(
     for number, (model, key) in enumerate(keys):
         groups[model, tuple(value is None for value in key)][number] = key
     found: list[Any] = [None] * len(keys)
-    for model, nulls in sorted(groups, key=_name_group):
+    for model, nulls in sorted(groups, key=_get_model_name):
         group = groups[model, nulls]
         numbers = [*group]
         for start, matching in _select_matching(model, names, [*group.values()]):
@@ -50,7 +50,7 @@ def find_stored(
     return found
 
 
-def _name_group(key: tuple[ModelInfo[Any], tuple[bool, ...]]) -> str:
+def _get_model_name(key: tuple[ModelInfo[Any], tuple[bool, ...]]) -> str:
     model, _ = key
     return model.name
 

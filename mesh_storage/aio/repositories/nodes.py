@@ -317,9 +317,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
     ) -> AsyncGenerator[tuple[NodeT, NodeState | None], None]:
         async for rows, loaded in self._batches(listing, (), size):
             nodes = [*loaded]
-            if rows and any(
-                column is nodes[0] for column in rows[0]
-            ):  # The nodes were loaded through a Session, without their states.
+            is_from_session = bool(rows) and any(column is nodes[0] for column in rows[0])
+            if is_from_session:  # Such rows hold the nodes themselves, without their states.
                 names = [node.name for node in nodes]
                 ambiguous = await read_in_session(self._transaction, self._model, ambiguous_names, names)
                 keys = [*(node.id for node in nodes), *(name for name in names if name not in ambiguous)]

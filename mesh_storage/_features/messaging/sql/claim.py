@@ -150,7 +150,7 @@ def _claim_of_one(also: str = "") -> Statement:
     )
 
 
-# For one receiver, `CLAIM_OF_SEVERAL` takes 4 times as long (benchmarks/queue_forms.py).
+# For one receiver, `CLAIM_OF_MANY` takes 4 times as long (benchmarks/queue_forms.py).
 CLAIM = _claim_of_one()
 """Leases the deliveries of one receiver that have been due the longest, and selects them with their messages."""
 AHEAD = 1000
@@ -166,7 +166,7 @@ _DUE_OF_ALL = f"{_CLAIMABLE_OF_ALL} AND {_IS_DUE}"
 # receivers and more deliveries are due. The second step computes a cutoff time from each receiver's earliest delivery,
 # and considers all deliveries that are due by the cutoff. The first step deliberately does not look up receivers in an
 # index. The row comparison on `(available_at, seq)` prevents the server from reading all due deliveries.
-def _claim_of_several(also: str = "") -> Statement:
+def _claim_of_many(also: str = "") -> Statement:
     return _claim(
         f"""
         clock AS MATERIALIZED (SELECT clock_timestamp() AS now),
@@ -215,7 +215,7 @@ def _claim_of_several(also: str = "") -> Statement:
     )
 
 
-CLAIM_OF_SEVERAL = _claim_of_several()
+CLAIM_OF_MANY = _claim_of_many()
 """The variant of `CLAIM` for several receivers, which a distributed database rejects. `near` takes their deliveries
 from the oldest due ones of all receivers, whose range `ahead` measures. If there are too few, `heads` finds the first
 delivery of each receiver, and `far` locks the oldest of their `candidates`."""
@@ -225,7 +225,7 @@ delivery of each receiver, and `far` locks the oldest of their `candidates`."""
 def claim_deliverable(*, many_receivers: bool, is_single_server: bool) -> Statement:
     """Return the claim for one receiver or many that skips expired and orphaned deliveries."""
     also = f"AND {_is_deliverable(is_single_server=is_single_server)}"
-    return _claim_of_several(also) if many_receivers else _claim_of_one(also)
+    return _claim_of_many(also) if many_receivers else _claim_of_one(also)
 
 
 # For 16 callers, separate statements take 3 times as long.

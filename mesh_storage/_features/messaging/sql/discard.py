@@ -7,6 +7,8 @@ Other transactions lock an ordering group's row in `mesh_delivery_lanes` before 
 already holds delivery locks when it finds an undeliverable delivery, so waiting for the ordering group's lock could
 deadlock. These statements therefore take every lock with SKIP LOCKED, and leave a blocked delivery to a later claim or
 to `maintain`.
+
+Only a single server accepts the variant for many receivers, and it always uses that one, even for one receiver.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ def _send_one(stored: str, *, keyed: bool) -> Statement:
 def send(*, keyed: bool, to_others: bool) -> Statement:
     """Return the statement that stores and queues a message. It returns no row if the id already exists.
 
-    A `keyed` message has an ordering key, and one `to_others` has receivers other than its `to_node`.
+    With `keyed`, the message has an ordering key. With `to_others`, it has receivers other than its `to_node`.
     """
     insert = insert_messages(queued=True, conflict_target="(id)" if to_others else "")
     return _send_one(insert.render_one(), keyed=keyed)

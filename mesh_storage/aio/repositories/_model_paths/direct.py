@@ -361,14 +361,13 @@ class AsyncDirectPath(AsyncCallPath[M]):
             if not pending:
                 continue
             values = [rows[index] for index in pending]
-            for row in await self._write(preparer.sql.compare(values, by), values):
-                differs, position = row[-2:]
+            for *columns, differs, position in await self._write(preparer.sql.compare(values, by), values):
                 if position < 0:
                     deferrable = min(deferrable, Deferrable(position))
                 elif differs:
-                    outdated[pending[position]] = row[:-2]
+                    outdated[pending[position]] = tuple(columns)
                 else:
-                    finished[pending[position]] = row[:-2]
+                    finished[pending[position]] = tuple(columns)
         found = [*finished.values(), *outdated.values()]
         if len(found) > 1 and len(set(map(repr, self._model.identities(found)))) < len(found):
             raise self._transaction.fail(preparer.duplicate_key(by))

@@ -396,7 +396,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         """
         queue = queue_of(receivers)
         many_receivers = len(receivers) > 1
-        statement = claim_sql.CLAIM_OF_SEVERAL if many_receivers else claim_sql.CLAIM
+        statement = claim_sql.CLAIM_OF_MANY if many_receivers else claim_sql.CLAIM
         parameters["receiver"] = receivers if many_receivers else receivers[0]
         marks = self._get_marks()
         remaining = limit
@@ -580,7 +580,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
         Returns those deliveries, plus any that had already been acknowledged with the same result.
         """
-        names = {row[:2] for row in held}
+        names = {(receiver, message_id) for receiver, message_id, *_ in held}
         # The caller may pass two claims of the same delivery, if the delivery was claimed again after its lease
         # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
         latest = {(delivery.receiver, delivery.message.id): delivery for delivery in group}
@@ -725,7 +725,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
     def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""
         if len(held) < len(group):
-            names = {row[:2] for row in held}
+            names = {(receiver, message_id) for receiver, message_id, *_ in held}
             lost = next(
                 (delivery for delivery in group if (delivery.receiver, delivery.message.id) not in names), group[0]
             )

@@ -75,7 +75,8 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         parameters = {**after._asdict(), "before": before, "limit": limit, "step": retention_sql.STEP}
         parameters["result_age"] = result_age
         ((deleted, tried, *last),) = await self._transaction.fetch_all(await self._choose_variant(PURGE), parameters)
-        return deleted, tried, None if last == [None, None, None] else MessagePosition(*last)
+        timestamp, *_ = last
+        return deleted, tried, None if timestamp is None else MessagePosition(*last)
 
     async def purge(self, before: int, limit: int) -> int:
         """Delete up to `limit` old messages that no other transaction has locked, and return how many were deleted.
