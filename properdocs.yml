@@ -31,11 +31,16 @@ nav:
       - guide.md
       - troubleshooting.md
   - How to develop:
-      - Meshes and nodes:
+      - Data layer:
+          - models.md
           - meshes.md
+          - key-value.md
+          - queries.md
           - transactions.md
           - change-tracking.md
-          - queries.md
+          - deploying.md
+          - application-models.md
+      - Nodes:
           - labels.md
           - heartbeats.md
       - Messages and tasks:
@@ -48,7 +53,6 @@ nav:
           - watching.md
           - raft.md
       - Your application:
-          - application-models.md
           - recipes.md
           - tenants.md
           - asyncio.md
@@ -57,14 +61,13 @@ nav:
           - listeners.md
   - How to operate:
       - Deployment:
-          - deploying.md
           - operations.md
           - roles.md
           - hosted.md
           - rolling.md
           - migrating-from-go.md
           - bundled-server.md
-      - Data:
+      - Managing data:
           - administration.md
           - importing.md
           - backup.md
@@ -110,8 +113,7 @@ nav:
           - partition: reference/partition.md
           - topology: reference/topology.md
           - testing: reference/testing.md
-      - Data and configuration:
-          - models.md
+      - Errors and configuration:
           - errors.md
           - settings.md
           - logging.md

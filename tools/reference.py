@@ -1,4 +1,4 @@
-"""Generate the reference, the schema diagram, and the manual's lists of models, log events, revisions and grants.
+"""Generate the reference, the schema diagram, and the manual's lists of models, log events, indexes and grants.
 
 python tools/reference.py [--check] [--docs DIRECTORY]
 """
@@ -21,8 +21,9 @@ from typing import Any, NamedTuple
 
 from reference_pages import documented, pages, parse
 from schema_picture import draw, is_unique, type_of
-from sqlalchemy import CheckConstraint, Column, LargeBinary, Numeric
+from sqlalchemy import CheckConstraint, Column, LargeBinary, Numeric, UniqueConstraint, make_url
 from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.schema import CreateIndex
 from sqlalchemy.sql.schema import CallableColumnDefault, DefaultClause, ScalarElementColumnDefault
 
 from mesh_storage._mapping import validation
@@ -34,6 +35,7 @@ from mesh_storage.schema.privileges import required
 
 ROOT = Path(__file__).parent.parent
 GENERATED = re.compile(r"(<!-- generated from the code by make generate -->\n).*?(<!-- end -->)", re.DOTALL)
+DIALECT = make_url("postgresql+psycopg://").get_dialect()()
 ATTRIBUTE_HEAD = ("| attribute | type | column | default | limits | meaning |", "| --- | --- | --- | --- | --- | --- |")
 EVENT_MEANINGS = {
     "backup": "A backup was written. Warns if it omits tables, is unverified or could not be synced.",
@@ -257,12 +259,17 @@ def event_table(found: set[Event]) -> str:
 # Documents
 
 
-def format_revisions() -> str:
-    """Return a Markdown table with the summary line of each revision."""
-    rows = ["| Revision | Change |", "| --- | --- |"]
-    for path in sorted((ROOT / "alembic/versions").glob("*.py")):
-        summary, _, _ = (ast.get_docstring(parse(path.read_text(encoding="utf-8"))) or "").partition("\n")
-        rows.append(f"| {path.name[:4]} | {summary} |")
+def format_indexes() -> str:
+    """Return a Markdown table with the secondary indexes of each table."""
+    rows = ["| Table | Secondary indexes |", "| --- | --- |"]
+    for name, table in sorted(Base.metadata.tables.items()):
+        unique = (constraint for constraint in table.constraints if isinstance(constraint, UniqueConstraint))
+        definitions = [f"UNIQUE ({', '.join(constraint.columns.keys())})" for constraint in unique]
+        for index in table.indexes:
+            _, _, definition = str(CreateIndex(index).compile(dialect=DIALECT)).partition(f" ON {name} ")
+            definitions.append(f"UNIQUE {definition}" if index.unique else definition)
+        if definitions:
+            rows.append(f"| `{name}` | {'<br>'.join(f'`{definition}`' for definition in sorted(definitions))} |")
     return "\n".join(rows)
 
 
@@ -294,7 +301,7 @@ def outdated(docs: Path) -> dict[Path, str]:
     found = models()
     sections = {
         docs / "models.md": format_models(found),
-        docs / "schema.md": format_revisions(),
+        docs / "schema.md": format_indexes(),
         docs / "roles.md": format_grants(),
         docs / "reference/README.md": format_aggregates(),
         docs / "logging.md": event_table(events(ROOT / "mesh_storage")),

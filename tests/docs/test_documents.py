@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import psycopg
 import pytest
 
-from mesh_storage import MeshStorage, models, schema
+from mesh_storage import MeshStorage, models
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.inspection import table_of
 from tests.docs.conftest import DOCS, ROOT, run
@@ -27,7 +27,7 @@ SOURCES = sorted((ROOT / "mesh_storage").rglob("*.py"))
 MODELS = {name: getattr(models, name) for name in models.__all__ if hasattr(getattr(models, name), "__table__")}
 STATUS = re.compile(r"""["'`](STATUS_[A-Z_]+)["'`]""")
 FENCE = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-MEASURES = re.compile(r"python -m benchmarks(\.large|\.retention)? ")
+MEASURES = re.compile(r"python -m benchmarks ")
 """Matches the documented commands that tests/benchmarks/test_benchmarks.py runs."""
 VARYING = {
     "<id>": re.compile(r"(?<![0-9A-Z])[0-9A-HJKMNP-TV-Z]{26}\b"),
@@ -251,9 +251,15 @@ def test_doc_examples_marked_no_run_still_compile() -> None:
             compile(block.text, str(block), "exec")
 
 
-def test_schema_docs_list_every_revision() -> None:
-    listed = re.findall(r"^\| ([0-9, ]+) \|", (DOCS / "schema.md").read_text(), re.MULTILINE)
-    assert tuple(", ".join(listed).split(", ")) == schema.revisions()
+def test_schema_docs_list_every_secondary_index(raw) -> None:
+    listed = {
+        table.strip("`"): cell.count("<br>") + 1 for table, cell in rows(section("schema.md", "Keys and indexes"))
+    }
+    query = """
+        SELECT relname, count(*) FROM pg_index JOIN pg_class ON pg_class.oid = indrelid
+        WHERE relnamespace = 'public'::regnamespace AND NOT indisprimary GROUP BY relname
+    """
+    assert listed == dict(raw.execute(query).fetchall())
 
 
 def rows(text: str) -> Iterator[list[str]]:

@@ -80,7 +80,16 @@ def test_docs_site_renders_all_fenced_code_blocks(site: Path) -> None:
 def test_strict_docs_build_fails_on_broken_links_and_unlisted_pages(tmp_path: Path) -> None:
     project = tmp_path / "project"
     project.mkdir()
-    for name in ("tools", "mesh_storage", "examples", "README.md", "CHANGELOG.md", "SECURITY.md", "properdocs.yml"):
+    for name in (
+        "tools",
+        "mesh_storage",
+        "alembic",
+        "examples",
+        "README.md",
+        "CHANGELOG.md",
+        "SECURITY.md",
+        "properdocs.yml",
+    ):
         (project / name).symlink_to(ROOT / name)
     shutil.copytree(DOCS, project / "docs")
     page = project / "docs/errors.md"
