@@ -6,7 +6,6 @@ import inspect
 import re
 from typing import Literal
 
-import sqlalchemy.exc
 import sqlalchemy.orm.exc
 
 from mesh_storage._util.redaction import printable

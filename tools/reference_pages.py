@@ -284,7 +284,7 @@ def aliases() -> str:
 
 def pages() -> dict[str, str]:
     """Return the contents of each reference page, keyed by file name."""
-    errors = [getattr(mesh_storage, name) for name in mesh_storage.__all__ if name.endswith("Error")]
+    errors = [getattr(mesh_storage, name) for name in dir(mesh_storage) if name.endswith("Error")]
     types = [*(getattr(mesh_storage, name) for name in RESULTS), Maintained, Manifest, mesh_storage.Telemetry, *errors]
     types.insert(len(RESULTS), mesh_storage.DeliveryIterator)
     parts = {
