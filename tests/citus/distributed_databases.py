@@ -40,8 +40,14 @@ class DistributedDatabases:
             self._execute(f"ALTER DATABASE {name} {SEQUENTIAL}")
             yield self._template.url(database=name)
         finally:
-            self._end_sessions(name, timeout=1)
-            self._execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
+            try:
+                self._drop(name)
+            except psycopg.errors.ObjectInUse:  # FORCE ends only the sessions that exist when it begins.
+                self._drop(name)
+
+    def _drop(self, name: str) -> None:
+        self._end_sessions(name, timeout=1)
+        self._execute(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
 
     def _end_sessions(self, database: str, *, timeout: float) -> None:
         deadline = time.monotonic() + timeout
