@@ -16,7 +16,6 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from mesh_storage._postgres.embedded.server import programs
 from mesh_storage.errors import ConfigurationError
 
 VERSIONS = ("15", "16", "17", "18", "19")
@@ -47,6 +46,9 @@ def find(version: str) -> Path | None:
     for directory in [*system, DOWNLOADS / f"postgresql-{version}" / "bin"]:
         if (directory / "initdb").exists() and (directory / "postgres").exists():
             return directory
+    # The benchmarks also import this module with earlier releases, which lack this path.
+    from mesh_storage._postgres.embedded.server import programs
+
     try:
         return programs(version)
     except ConfigurationError:
