@@ -1,10 +1,7 @@
 """SQL statements for messages in a distributed database, each of which involves only the shards of its receivers."""
 
 from mesh_storage._features.messaging.sql.claim import MESSAGE_COLUMNS
-from mesh_storage._features.messaging.sql.common import (
-    find_messages,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import find_messages, statement
 from mesh_storage._features.messaging.sql.enqueue import insert_deliveries
 from mesh_storage._features.messaging.sql.outcomes import insert_outcomes
 from mesh_storage._features.messaging.sql.store import DIGEST_COLUMNS, STORED, insert_messages

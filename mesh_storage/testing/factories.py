@@ -16,17 +16,7 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import await_only, greenlet_spawn, originals_of
 from mesh_storage._mapping.stale_relationships import find_links
-from mesh_storage.models import (
-    ConfigEntry,
-    LogEntry,
-    Mesh,
-    Message,
-    Node,
-    NodeState,
-    Route,
-    RoutingEntry,
-    StateEntry,
-)
+from mesh_storage.models import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.models.base import new_id
 from mesh_storage.sync.unit_of_work import UnitOfWork
 

@@ -10,12 +10,7 @@ from contextlib import suppress
 from weakref import WeakMethod
 
 from mesh_storage._features.kv.task_schedule import LEASE_PREFIX, MAX_NAME_LENGTH, SCHEDULE_PREFIX, TaskSchedule
-from mesh_storage._features.messaging.consumer_options import (
-    Stop,
-    check_stop,
-    find_raise_location,
-    is_from_application,
-)
+from mesh_storage._features.messaging.consumer_options import Stop, check_stop, find_raise_location, is_from_application
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Statement
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row

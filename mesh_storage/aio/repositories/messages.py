@@ -25,11 +25,7 @@ from mesh_storage.aio.repositories._runtime.base import AsyncPaginator
 from mesh_storage.aio.repositories._runtime.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.aio.repositories._runtime.maintenance import AsyncMaintenance
 from mesh_storage.aio.repositories.model import EXPRESSIONS, AsyncRuntimeReader, Load
-from mesh_storage.errors import (
-    AlreadyExistsError,
-    ConflictError,
-    NotFoundError,
-)
+from mesh_storage.errors import AlreadyExistsError, ConflictError, NotFoundError
 from mesh_storage.models import Message
 from mesh_storage.models.object_rollback import mark_written
 

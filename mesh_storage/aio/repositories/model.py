@@ -31,12 +31,7 @@ from mesh_storage.aio.repositories._model_paths.direct import AsyncDirectPath
 from mesh_storage.aio.repositories._model_paths.session import AsyncSessionPath
 from mesh_storage.aio.repositories._model_paths.tracked import AsyncTrackedPath
 from mesh_storage.aio.repositories._model_paths.tracked_writer import AsyncTrackedWriter
-from mesh_storage.errors import (
-    ConflictError,
-    InvalidInputError,
-    MissingReferenceError,
-    NotFoundError,
-)
+from mesh_storage.errors import ConflictError, InvalidInputError, MissingReferenceError, NotFoundError
 from mesh_storage.models.change_watcher import ChangeWatcher
 
 Load: TypeAlias = Iterable[object]

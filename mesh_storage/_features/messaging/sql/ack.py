@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from mesh_storage._features.messaging.sql.common import (
-    LANES_ARE_LOCKED,
-    lock_lanes,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import LANES_ARE_LOCKED, lock_lanes, statement
 from mesh_storage._features.messaging.sql.outcomes import insert_outcomes
 from mesh_storage._features.messaging.sql.settle import IS_HELD, SET_ATTEMPTS, join_leases, match_one
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP

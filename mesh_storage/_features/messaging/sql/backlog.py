@@ -14,12 +14,7 @@ from mesh_storage._features.messaging.sql.claim import (
     message_exists,
     read_delivery,
 )
-from mesh_storage._features.messaging.sql.common import (
-    find_message,
-    is_delivery,
-    is_listed,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import find_message, is_delivery, is_listed, statement
 from mesh_storage._features.messaging.types import Backlog, Delivery, State
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP

@@ -7,12 +7,7 @@ from datetime import datetime
 from functools import cache
 from typing import NamedTuple
 
-from mesh_storage._features.messaging.sql.common import (
-    find_message,
-    find_messages,
-    is_delivery,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import find_message, find_messages, is_delivery, statement
 from mesh_storage._features.messaging.types import Delivery, State
 from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, TableStatements

@@ -16,12 +16,7 @@ from __future__ import annotations
 from functools import cache
 
 from mesh_storage._features.messaging.sql.claim import HAS_EXPIRED, message_exists
-from mesh_storage._features.messaging.sql.common import (
-    is_delivery,
-    is_lane,
-    is_listed,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import is_delivery, is_lane, is_listed, statement
 from mesh_storage._features.messaging.sql.settle import REMOVED, is_of_lease, join_leases, lease_rows
 from mesh_storage._postgres.index_access import as_filter
 from mesh_storage._postgres.statement import Statement, StatementVariants

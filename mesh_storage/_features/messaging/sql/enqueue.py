@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
-from mesh_storage._features.messaging.sql.common import (
-    find_message,
-    find_messages,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import find_message, find_messages, statement
 from mesh_storage._features.messaging.sql.store import CHECKS, GIVEN_MESSAGES, STORED, insert_messages
 from mesh_storage._features.messaging.types import distinct_names
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP

@@ -11,12 +11,7 @@ from functools import cache, lru_cache
 from typing import Literal
 
 from mesh_storage._features.messaging.sql.claim import HAS_EXPIRED
-from mesh_storage._features.messaging.sql.common import (
-    ByReceivers,
-    find_messages,
-    is_listed,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import ByReceivers, find_messages, is_listed, statement
 from mesh_storage._features.messaging.sql.settle import join_leases, lease_rows, unnest_rows
 from mesh_storage._features.messaging.types import Delivery, State
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP

@@ -11,12 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache
 
-from mesh_storage._features.messaging.sql.common import (
-    ByReceivers,
-    is_delivery,
-    is_lane,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import ByReceivers, is_delivery, is_lane, statement
 from mesh_storage._features.messaging.types import Delivery
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
 from mesh_storage._postgres.index_access import as_filter

@@ -10,11 +10,7 @@ from operator import itemgetter, lt
 from typing import Any
 
 from mesh_storage._features.messaging.sql.claim import MESSAGE_COLUMNS, MESSAGES
-from mesh_storage._features.messaging.sql.common import (
-    find_message,
-    find_messages,
-    statement,
-)
+from mesh_storage._features.messaging.sql.common import find_message, find_messages, statement
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.table_sql import values_of
