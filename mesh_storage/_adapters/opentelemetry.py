@@ -3,8 +3,8 @@
 The SDK's `record` spends over 90 % of its time on cleaning, sorting and hashing the attributes, and a direct call has
 up to five measurements. OpenTelemetry has no API for recording many values, so `_aggregate` finds the SDK's own
 aggregations through private attributes. If anything there is unexpected, every value takes the public API instead.
-tests/telemetry/test_bulk_recording.py compares both ways. With the public API alone, one process did not hold 37,800
-nodes in `python -m benchmarks.fleet --features metrics`, whereas it held 42,000 with this module.
+tests/telemetry/test_bulk_recording.py compares both ways. Without `_aggregate`, one process did not hold 37,800
+nodes in `python -m benchmarks.fleet --features metrics`, whereas it held 42,000 with it.
 """
 
 from __future__ import annotations
