@@ -130,12 +130,12 @@ class IndexPlans:
         # An INSERT may update a conflicting row.
         self._triggered = {*triggered.split(","), *triggered.replace("UPDATE ", "INSERT INTO ").split(",")}
 
-    def choose(self, statement: Statement) -> Wrapping | None:
+    def choose(self, statement: Statement, *, replaces_plans: bool) -> Wrapping | None:
         """Return the commands for a statement, unless it needs none, or an application's trigger would inherit them."""
         if statement.plan is Plan.FREE or not self._triggered.isdisjoint(map(" ".join, statement.modifications)):
             return None
         return _build_wrapping(
             statement.tables.intersection(SINCE) if statement.plan is Plan.LISTING else frozenset[str](),
             on_workers=self._is_distributed and not _ON_WORKERS.isdisjoint(statement.tables),
-            is_temporary=statement.plan is Plan.ONE_ROW,
+            is_temporary=statement.plan is Plan.ONE_ROW or (statement.plan is Plan.APPEND and replaces_plans),
         )

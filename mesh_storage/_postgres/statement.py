@@ -56,6 +56,8 @@ class Plan(Enum):
     """Like `FORCED`, but sorts are allowed under row-level security, where a policy's index may be better."""
     ONE_ROW = auto()
     """A lookup by key. It is forced only until the server caches its plan, and then sends nothing extra."""
+    APPEND = auto()
+    """Like `ONE_ROW` if the connection can replace a plan that has turned slow, and like `FORCED` otherwise."""
 
 
 class Numbered(NamedTuple):

@@ -11,6 +11,7 @@ from sqlalchemy import func, text
 from mesh_storage import Mesh, MeshStorageError, Node
 from mesh_storage._postgres import index_plans
 from mesh_storage._postgres.statement import Plan, Statement
+from mesh_storage.sync._postgres import connection
 from tests.support.helpers import Undo, listening, node, opened, trigger
 from tests.support.pgbouncer import pgbouncer
 
@@ -149,11 +150,15 @@ def test_library_triggers_are_recognized(raw):
     assert {name for (name,) in names} <= {*index_plans.TRIGGER_FUNCTIONS}
 
 
-def test_lookup_sends_no_settings_once_its_plan_is_cached(storage):
-    lookup = Statement(f"SELECT {SETTINGS} FROM mesh_changes_epoch", plan=Plan.ONE_ROW)
+@pytest.mark.parametrize(
+    ("plan", "can_replace", "forced"), [(Plan.ONE_ROW, True, 6), (Plan.APPEND, True, 6), (Plan.APPEND, False, 8)]
+)
+def test_statement_sends_no_settings_once_its_plan_is_cached(storage, monkeypatch, plan, can_replace, forced):
+    monkeypatch.setattr(connection, "CAN_CLOSE", can_replace)
+    lookup = Statement(f"SELECT {SETTINGS} FROM mesh_changes_epoch", plan=plan)
     with storage.begin() as uow:
         seen = [uow._transaction.fetch_one(lookup)[0].split()[0] for _ in range(8)]
-    assert seen == ["off"] * 6 + ["on"] * 2
+    assert seen == ["off"] * forced + ["on"] * (8 - forced)
 
 
 @pytest.mark.parametrize("privilege", ["EXECUTE ON FUNCTION set_config", "SELECT ON pg_proc", "SELECT ON pg_trigger"])

@@ -19,7 +19,7 @@ from mesh_storage._features.raft.types import StoredState
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
 from mesh_storage._postgres.index_access import as_filter, seek
-from mesh_storage._postgres.statement import Identity, Parameters, Statement
+from mesh_storage._postgres.statement import Identity, Parameters, Plan, Statement
 
 _TYPES = {
     **dict.fromkeys(("group", "vote", "text"), "text"),
@@ -124,6 +124,7 @@ class Log:
         )
         self.extend_by_one = self._extend(":index - 1", ":term", ":index", ":term", self._append_one())
         """The variant of `extend` that appends a single entry without array parameters."""
+        self.extend_by_one.plan = Plan.APPEND  # The settings would add 8% to the Python instructions of each append.
         self.follow = self._follow()
 
     @property

@@ -447,7 +447,9 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         return self._statements.setdefault(statement, prepared)
 
     def _choose_wrapping(self, statement: Statement) -> index_plans.Wrapping | None:
-        wrapping = None if self._index_plans is None else self._index_plans.choose(statement)
+        if self._index_plans is None:
+            return None
+        wrapping = self._index_plans.choose(statement, replaces_plans=CAN_CLOSE and not self._is_pooled)
         # Behind a pooler, no plan is cached, so each lookup is planned for the table's current size.
         return None if wrapping and wrapping.is_temporary and self._is_pooled else wrapping
 
