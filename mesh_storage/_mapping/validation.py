@@ -256,7 +256,7 @@ class Check:
 def integer_check(field: str, low: int, high: int = INT64_MAX) -> Check:
     """Return a validator for integers from `low` to `high`."""
     return Check(
-        lambda value: integer(field, value, low, high),
+        lambda value: value if type(value) is int and low <= value <= high else integer(field, value, low, high),
         lambda values: _all_are(int, values) and low <= min(values) and max(values) <= high,
     )
 

@@ -399,8 +399,8 @@ class WritePreparer(Generic[M]):
         present = {name for name, value in attributes.items() if value is not None}
         missing = (columns.generated if is_added else gained.keys()) - present
         before = {name: attributes[name] for name in present & from_row}
-        given = present - from_row
-        gained = {name: value for name, value in gained.items() if name not in given}
+        for name in present - from_row:
+            gained.pop(name, None)
         state = attributes.get(STATE)
         if state is not None and (state.has_identity or not is_added):
             undo_log.note_change(entity)
