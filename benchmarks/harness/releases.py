@@ -15,8 +15,9 @@ import mesh_storage
 from tools.archives import RELEASES, extract_commit
 
 PREVIOUS, _ = [*RELEASES.values()][-1]
-COMPARED = "e4b8936,342bead"
-"""The commits of 0.5.0 and 0.4.0. The older one stays, so that small losses cannot add up from release to release."""
+_ANCHOR, _ = RELEASES["0.4.0"]
+COMPARED = f"{PREVIOUS},{_ANCHOR}"
+"""The commits to compare with. The older one stays, so that small losses cannot add up from release to release."""
 
 
 @contextmanager

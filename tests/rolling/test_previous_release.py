@@ -30,7 +30,7 @@ CONTRACT = {
     ],
 }
 """The tests of each release's core behavior. The paths are in the release's commit, not in this checkout."""
-CONTRACT["0.4.0"] = CONTRACT["0.3.0"] = CONTRACT["0.2.0"]
+CONTRACT["0.5.0"] = CONTRACT["0.4.0"] = CONTRACT["0.3.0"] = CONTRACT["0.2.0"]
 
 
 def test_current_schema_keeps_all_objects_used_by_previous_release(mesh_storage_url: str, release: Release) -> None:
