@@ -147,13 +147,14 @@ HISTORY := $(BIN)/python -m benchmarks.fleet.history --json benchmarks/history.j
 bench-release: install ## Measure the manual's single-server figures and update its tables; needs an idle machine
 	$(BIN)/python -m benchmarks --rounds 3 --json benchmarks/results.json
 	$(BIN)/python -m benchmarks.disk --stored 2000000 --json benchmarks/disk.json --page docs/scaling.md
+	$(BIN)/python -m benchmarks.disk --figures benchmarks/disk.json --page benchmarks/README.md
 	$(MAKE) bench-fleet
 	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 6000
 	$(FLEET) --features tokens metrics --http 2 --websockets --soak --seconds 600 --nodes 20000
-	$(FLEET) --page docs/scaling.md
+	$(FLEET) --page benchmarks/README.md
 	$(HISTORY)
-	$(HISTORY) --page docs/scaling.md
-	$(BIN)/python -m benchmarks.page --targets benchmarks/README.md
+	$(HISTORY) --page benchmarks/README.md
+	$(BIN)/python -m benchmarks.page
 	$(BIN)/python -m benchmarks.readme
 
 bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release

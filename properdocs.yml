@@ -106,6 +106,7 @@ nav:
           # End of generated code.
           - repository: reference/repository.md
           - cache: reference/cache.md
+          - models: reference/models.md
           - types: reference/types.md
           - schema: reference/schema.md
           - backup: reference/backup.md
@@ -123,6 +124,7 @@ nav:
       - SECURITY.md
       - architecture.md
       - contributing.md
+      - benchmarks/README.md
 validation:  # --strict turns each warning into an error.
   omitted_files: warn
   absolute_links: warn

@@ -205,14 +205,14 @@ def _format_row(measured: Measured, load: Load) -> list[str]:
 
 
 def update_page(page: str, measured: Measured, loads: Sequence[Load]) -> str:
-    """Return the text of docs/scaling.md with new tables."""
+    """Return the text of a page with new tables."""
     sizes = {
         "a node with its state, including indexes": measured.node_bytes,
         "a message, including indexes": measured.message_bytes,
         "a short result, including its index": measured.result_bytes,
     }
     rows = [[name, f"{size:,.0f}"] for name, size in sizes.items()]
-    page = markdown.replace_table(page, "sizes", markdown.table(["Item", "Bytes"], rows))
+    tables = {"disk": table(measured, loads), "sizes": markdown.table(["Item", "Bytes"], rows)}
     wal = {
         "a heartbeat": (measured.heartbeat_wal, measured.heartbeat_wal_frequent),
         "a command, starting with no stored messages": (measured.empty_wal, measured.empty_wal_frequent),
@@ -220,8 +220,8 @@ def update_page(page: str, measured: Measured, loads: Sequence[Load]) -> str:
     }
     rows = [[name, *(f"{size:,.0f}" for size in pair)] for name, pair in wal.items()]
     head = ["Bytes of WAL for", "In the 5 min after a checkpoint", "In the first 30 s"]
-    page = markdown.replace_table(page, "wal", markdown.table(head, rows))
-    return markdown.replace_table(page, "disk", table(measured, loads))
+    tables["wal"] = markdown.table(head, rows)
+    return markdown.replace_tables(page, tables)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -237,7 +237,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--figures", type=Path, metavar="FILE", help="load a file written by --json instead of measuring"
     )
-    parser.add_argument("--page", type=Path, metavar="FILE", help="update the results in FILE (docs/scaling.md)")
+    parser.add_argument("--page", type=Path, metavar="FILE", help="update the generated tables in FILE")
     given = parser.parse_args(arguments)
     if given.stored < 2 * _HISTORY:
         parser.error(f"--stored must be at least {2 * _HISTORY}")

@@ -1,6 +1,6 @@
-"""Write the results of a benchmark run into the tables and charts of docs/performance.md.
+"""Write the results of a benchmark run into the tables and charts of docs/performance.md and benchmarks/README.md.
 
-    python -m benchmarks.page [RESULTS] [--page FILE] [--targets FILE]
+    python -m benchmarks.page [RESULTS] [--page FILE ...]
 
 RESULTS is a file written by `python -m benchmarks --json`. If the run lacks a result that a table or a chart needs,
 that table or chart is left unchanged, and the command reports it and exits with status 1.
@@ -24,7 +24,7 @@ from benchmarks.workloads.direct_calls import ASYNCPG, PSYCOPG, UNBATCHED
 _Results = TypeVar("_Results")
 
 RESULTS = Path(__file__).with_name("results.json")
-PAGE = Path(__file__).parents[1] / "docs" / "performance.md"
+PAGES = (Path(__file__).parents[1] / "docs" / "performance.md", Path(__file__).with_name("README.md"))
 _NOT_MEASURED = "n/a"
 _CALLS = (
     ("store one message", "psycopg"),
@@ -220,6 +220,7 @@ _TABLES: dict[str, Callable[[Report], str]] = {
     "Session fallback": _session_fallback,
     "node listings": _node_listings,
     "queues": _queues,
+    "targets": Report.format_targets,
     **{name: partial(_measurements, name) for name in _MEASUREMENTS},
 }
 _CHARTS: dict[str, Callable[[Report], str]] = {
@@ -233,6 +234,8 @@ def update(page: Path, report: Report) -> list[str]:
     text = page.read_text(encoding="utf-8")
     skipped = []
     for name, build in (_TABLES | _CHARTS).items():
+        if not markdown.has_table(text, name) and f"]({name})" not in text:
+            continue
         try:
             content = build(report)
         except MissingResultError as error:
@@ -247,13 +250,12 @@ def update(page: Path, report: Report) -> list[str]:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Update the page from the results file given in the arguments."""
+    """Update the pages from the results file given in the arguments."""
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.page", description="Write benchmark results into docs/performance.md."
+        prog="python -m benchmarks.page", description="Write benchmark results into the documentation."
     )
     parser.add_argument("results", type=Path, nargs="?", default=RESULTS, help="default: benchmarks/results.json")
-    parser.add_argument("--page", type=Path, default=PAGE, metavar="FILE", help="default: docs/performance.md")
-    parser.add_argument("--targets", type=Path, metavar="FILE", help="also update the table of targets in FILE")
+    parser.add_argument("--page", type=Path, nargs="+", default=PAGES, metavar="FILE", help="default: both pages")
     parser.add_argument(
         "--merge", type=Path, metavar="FILE", help="first copy the measurements of a partial run into the results"
     )
@@ -267,10 +269,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
             parser.error(f"{given.merge} must come from a run without --quick, failures or comparisons with a baseline")
         report.measurements |= partial_run.measurements
         given.results.write_text(report.json(), encoding="utf-8")
-    if given.targets is not None:
-        text = given.targets.read_text(encoding="utf-8")
-        given.targets.write_text(markdown.replace_table(text, "targets", report.format_targets()), encoding="utf-8")
-    if problems := [*(f"{name} failed during the run" for name in report.failures), *update(given.page, report)]:
+    problems = [f"{name} failed during the run" for name in report.failures]
+    for page in given.page:
+        problems += update(page, report)
+    if problems:
         sys.exit("\n".join(problems))
 
 

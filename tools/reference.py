@@ -108,7 +108,7 @@ def format_models(found: list[type[Base]]) -> str:
     """Return the Markdown for all models. An attribute that is identical in several models is described once."""
     counts = Counter(row for model in found for row in attribute_rows(model).values())
     common = [row for row, count in counts.items() if count > 1]
-    common_section = "\n".join(["### Common attributes", "", *ATTRIBUTE_HEAD, *common])
+    common_section = "\n".join(["## Common attributes", "", *ATTRIBUTE_HEAD, *common])
     return "\n\n".join([common_section, *(format_model(model, common) for model in found)])
 
 
@@ -118,7 +118,7 @@ def format_model(model: type[Base], common: list[str]) -> str:
     rows = attribute_rows(model)
     common_names = ", ".join(f"`{name}`" for name, row in rows.items() if row in common)
     lines = [
-        f"### {model.__name__}",
+        f"## {model.__name__}",
         "",
         f"{inspect.getdoc(model)} Table `{table_of(model).name}`.",
         f"[Common attributes](#common-attributes): {common_names or 'none'}.",
@@ -195,7 +195,7 @@ def limits(column: Column[Any]) -> str:
     if isinstance(column.type, LargeBinary):
         found.append(f"at most {validation._CONTENT_BYTES >> 20} MiB")
     elif is_labels(column):
-        found.append("see [labels](labels.md) for keys and values")
+        found.append("see [labels](../labels.md) for keys and values")
     elif isinstance(column.type, JSONB):
         found.append(f"at most 256 MiB, nested at most {MAX_DEPTH} levels deep")
     elif isinstance(column.type, Numeric):
@@ -300,7 +300,7 @@ def outdated(docs: Path) -> dict[Path, str]:
     """Return the documentation files that are out of date, each with its correct contents."""
     found = models()
     sections = {
-        docs / "models.md": format_models(found),
+        docs / "reference/models.md": format_models(found),
         docs / "schema.md": format_indexes(),
         docs / "roles.md": format_grants(),
         docs / "reference/README.md": format_aggregates(),

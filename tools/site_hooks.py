@@ -9,7 +9,7 @@ from properdocs.config.defaults import ProperDocsConfig
 from properdocs.structure.files import File, Files
 
 ROOT = Path(__file__).parent.parent
-SOURCES = "alembic/|examples/|mesh_storage/"
+SOURCES = "alembic/|benchmarks/|examples/|mesh_storage/"
 
 
 def on_files(files: Files, config: ProperDocsConfig) -> Files:
@@ -17,7 +17,7 @@ def on_files(files: Files, config: ProperDocsConfig) -> Files:
     files.append(File.generated(config, "overview.md", abs_src_path=str(ROOT / "README.md")))
     documents = "".join(path.read_text(encoding="utf-8") for path in sorted((ROOT / "docs").rglob("*.md")))
     for path in sorted(
-        {"CHANGELOG.md", "SECURITY.md", *re.findall(rf"\]\((?:\.\./)+((?:{SOURCES})[^)]+)\)", documents)}
+        {"CHANGELOG.md", "SECURITY.md", *re.findall(rf"\]\((?:\.\./)+((?:{SOURCES})[^)#]+)", documents)}
     ):
         files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
     return files
@@ -29,5 +29,6 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     return (
         re.sub(rf"\]\(\.\./(?=(\.\./)?({SOURCES}|CHANGELOG|SECURITY))", "](", markdown)
         .replace("](docs/", "](")
+        .replace("](../docs/", "](../")
         .replace("](../README.md", "](overview.md")
     )

@@ -1,4 +1,4 @@
-"""Find the largest fleet that one server holds, or run fleets of given sizes. docs/scaling.md has the method."""
+"""Find the largest fleet that one server holds, or run given sizes. benchmarks/README.md has the method."""
 
 from __future__ import annotations
 
@@ -40,9 +40,12 @@ def _update_page(path: Path, results: Sequence[report.Result]) -> None:
     results = [result for result in results if result.plan.workers is None]
     if not results:
         sys.exit(f"--json has no results for {path}: save runs without --workers")
-    path.write_text(update_page(path.read_text(), results))
-    if steady := [result for result in results if not result.plan.soak]:
-        path.with_suffix(".svg").write_text(report.draw(steady))
+    text = update_page(path.read_text(), results)
+    path.write_text(text)
+    chart = path.with_suffix(".svg")
+    steady = [result for result in results if not result.plan.soak]
+    if steady and f"({chart.name})" in text:
+        chart.write_text(report.draw(steady))
 
 
 def _run_repeatedly(given: argparse.Namespace, service: str, workers: int | None, nodes: int) -> bool:

@@ -1,4 +1,4 @@
-"""Run a fleet on a database that builds up a history, and report its worst minute. docs/scaling.md has the method."""
+"""Run a fleet that builds up a history, and report its worst minute. benchmarks/README.md has the method."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generate the fleet's tables in docs/scaling.md, including the arithmetic of its example."""
+"""Generate the fleet's tables, including the arithmetic of the manual's example."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MISSING = "not measured"
 
 
 def update_page(page: str, results: Sequence[Result]) -> str:
-    """Return the text of docs/scaling.md with new tables."""
+    """Return the text of a page with new tables."""
     steady = [result for result in results if not result.plan.soak]
     series = group_by_series([result for result in steady if _is_planning_run(result)])
     bases = [*filter(None, map(find_largest_held, series.values()))]
@@ -25,9 +25,7 @@ def update_page(page: str, results: Sequence[Result]) -> str:
         "capacity": _format_capacity(steady),
         "soak": _format_soaks([result for result in results if result.plan.soak]),
     }
-    for name, table in tables.items():
-        page = markdown.replace_table(page, name, table)
-    return page
+    return markdown.replace_tables(page, tables)
 
 
 def _is_planning_run(result: Result) -> bool:

@@ -85,28 +85,36 @@ def test_growth_benchmark_reports_results_and_writes_svg_chart(quick_run: QuickR
     assert all(workload.name in quick_run.picture for workload in growth.WORKLOADS)
 
 
+def read_pages() -> str:
+    return "".join(path.read_text() for path in page.PAGES)
+
+
 @pytest.fixture
 def page_copy(tmp_path: Path) -> Path:
-    """Copy the performance page and its charts, and return the path of the copied page."""
+    """Join the pages with generated tables in one copy, next to their charts, and return its path."""
     for path in (ROOT / "docs").glob("performance*"):
         shutil.copy(path, tmp_path)
-    return tmp_path / "performance.md"
+    joined = tmp_path / "performance.md"
+    joined.write_text(read_pages())
+    return joined
 
 
 @pytest.mark.skipif(not direct_calls.WORKLOADS, reason="psycopg-pool is not installed")
 @needs_linux("the benchmark reads /proc")
 def test_complete_run_fills_every_generated_table_and_chart(quick_run: QuickRun, page_copy: Path) -> None:
-    page_copy.write_text(re.sub(r"(?m)(^\|.*\n)+", "| stale |\n", page_copy.read_text()))
+    page_copy.write_text(re.sub(r"(?m)(?<=-->\n\n)(^\|.*\n)+", "| stale |\n", page_copy.read_text()))
     chart = page_copy.with_name("performance-callers.svg")
     chart.unlink()
     assert page.update(page_copy, Report.from_json(json.dumps(quick_run.figures))) == []
-    assert "| stale |" not in page_copy.read_text()
+    filled = re.findall(r"generated table: (.*) -->\n\n(?!\| stale)", page_copy.read_text())
+    assert sorted(filled) == sorted(page._TABLES)
     assert all(name in chart.read_text() for name in (direct_calls.PSYCOPG, direct_calls.UNBATCHED))
 
 
 def test_performance_docs_match_recorded_results(page_copy: Path) -> None:
     assert page.update(page_copy, Report.from_json(page.RESULTS.read_text())) == []
-    for path in page_copy.parent.glob("performance*"):
+    assert page_copy.read_text() == read_pages(), "run python -m benchmarks.page"
+    for path in page_copy.parent.glob("performance*.svg"):
         assert path.read_text() == (ROOT / "docs" / path.name).read_text(), "run python -m benchmarks.page"
 
 
@@ -172,10 +180,11 @@ def test_benchmark_only_option_selects_workloads(
 
 
 def test_scaling_docs_match_recorded_disk_results(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    text = Path(shutil.copy(ROOT / "docs/scaling.md", tmp_path))
-    disk.main(["--figures", str(ROOT / "benchmarks/disk.json"), "--page", str(text)])
-    assert text.read_text() == (ROOT / "docs/scaling.md").read_text()
-    assert capsys.readouterr().out in (ROOT / "docs/scaling.md").read_text()
+    for name in ("docs/scaling.md", "benchmarks/README.md"):
+        text = Path(shutil.copy(ROOT / name, tmp_path))
+        disk.main(["--figures", str(ROOT / "benchmarks/disk.json"), "--page", str(text)])
+        assert text.read_text() == (ROOT / name).read_text()
+        assert capsys.readouterr().out in (ROOT / "docs/scaling.md").read_text()
 
 
 def test_disk_benchmark_reports_all_measurements(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -71,9 +71,10 @@ def test_saving_replaces_only_the_same_run(tmp_path: Path) -> None:
 
 
 def test_scaling_docs_match_recorded_fleet_results(tmp_path: Path) -> None:
-    main(["--json", str(RESULTS), "--page", str(shutil.copy(ROOT / "docs/scaling.md", tmp_path))])
-    for name in ("scaling.md", "scaling.svg"):
-        assert (tmp_path / name).read_text() == (ROOT / "docs" / name).read_text()
+    for name in ("docs/scaling.md", "benchmarks/README.md"):
+        main(["--json", str(RESULTS), "--page", str(shutil.copy(ROOT / name, tmp_path))])
+    for name in ("docs/scaling.md", "docs/scaling.svg", "benchmarks/README.md"):
+        assert (tmp_path / Path(name).name).read_text() == (ROOT / name).read_text()
 
 
 @pytest.mark.slow
@@ -124,7 +125,7 @@ def test_history_run_delivers_the_backlog_and_updates_the_page(tmp_path: Path) -
     assert result["reconnections"][-1]["deliveries"] >= 15
     assert result["deleted_results"] >= 100
     assert result["autovacuum_naptime"] == "1min"
-    page = Path(shutil.copy(ROOT / "docs/scaling.md", tmp_path))
+    page = Path(shutil.copy(ROOT / "benchmarks/README.md", tmp_path))
     history.main(["--json", str(path), "--page", str(page)])
     assert "| 808 sent, 0 lost, 0 acknowledged twice |" in page.read_text()
 
@@ -157,6 +158,6 @@ def test_example_projects_from_the_largest_fleet_below_any_failure() -> None:
         replace(run, plan=Plan("library", nodes, 30, features=("tokens", "metrics"), http=1), holds=holds)
         for nodes, holds in [(4_000, True), (5_000, True), (6_000, False), (7_000, True)]
     ]
-    page = update_page((ROOT / "docs/scaling.md").read_text(), runs)
+    page = update_page((ROOT / "docs/scaling.md").read_text() + (ROOT / "benchmarks/README.md").read_text(), runs)
     assert "| 5,000 | 6,000 |" in page
     assert "| HTTP | 34 | 8.5 GiB | 10 | 374 |" in page

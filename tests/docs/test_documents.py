@@ -277,7 +277,7 @@ def section(document: str, heading: str) -> str:
 
 STALE = {
     "logging.md": ("| `slow_unit_of_work` | WARNING |", "| `slow_unit_of_work` | INFO |"),
-    "models.md": ("`port` integer | `8443`", "`port` integer | `443`"),
+    "reference/models.md": ("`port` integer | `8443`", "`port` integer | `443`"),
     "reference/nodes.md": ("limit: int = 100", "limit: int = 10"),
     "schema.svg": (">node_name<", ">name<"),
 }
@@ -300,10 +300,10 @@ def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> No
 
 def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
     assert len(MODELS) == len(AGGREGATES)
-    common = {cells[0]: cells for cells in rows(section("models.md", "Common attributes"))}
+    common = {cells[0]: cells for cells in rows(section("reference/models.md", "Common attributes"))}
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():
-            text = section("models.md", name)
+            text = section("reference/models.md", name)
             common_names = re.findall(r"`\w+`", text.partition("(#common-attributes):")[2].partition(".")[0])
             cells = [*rows(text), *(common[attribute] for attribute in common_names)]
             written = {column.split("`")[1] for _, _, column, _, limits, _ in cells if re.search(r"`[^`]* ", limits)}

@@ -45,7 +45,7 @@ def public(package: ModuleType) -> dict[str, Any]:
 
 @pytest.mark.parametrize("package", [mesh_storage, repositories, schema, backup, testing])
 def test_api_reference_covers_every_public_name_and_method(package: ModuleType) -> None:
-    text = "".join(path.read_text() for path in [*(DOCS / "reference").iterdir(), DOCS / "models.md"])
+    text = "".join(path.read_text() for path in (DOCS / "reference").iterdir())
     sections = {each.split()[0]: each for each in re.split(r"^## ", text, flags=re.MULTILINE)}
     names = public(package)
     assert len(names) > 4
@@ -84,6 +84,7 @@ def test_strict_docs_build_fails_on_broken_links_and_unlisted_pages(tmp_path: Pa
         "tools",
         "mesh_storage",
         "alembic",
+        "benchmarks",
         "examples",
         "README.md",
         "CHANGELOG.md",

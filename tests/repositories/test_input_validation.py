@@ -1,4 +1,4 @@
-"""Every write method checks the limits in docs/models.md before it sends a value to the server."""
+"""Every write method checks the limits in docs/reference/models.md before it sends a value."""
 
 from __future__ import annotations
 
