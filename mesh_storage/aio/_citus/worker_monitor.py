@@ -10,6 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from typing import Protocol
 from weakref import WeakMethod
 
@@ -134,36 +135,30 @@ class AsyncWorkerMonitor:
         return self._probes[worker]
 
 
+@dataclass(eq=False, repr=False)
 class AsyncWatchdog:
     """During a `with` block, disconnects a transaction that waits for a statement while one of `workers` has failed."""
 
-    def __init__(
-        self,
-        monitor: AsyncWorkerMonitor,
-        groups: ReceiversByWorker,
-        workers: Collection[int],
-        get_transaction: Callable[[], _Transaction | None],
-    ) -> None:
-        self._monitor = monitor
-        self._groups = groups
-        self._workers = workers
-        self._get_transaction = get_transaction
-        self._has_disconnected = False
+    monitor: AsyncWorkerMonitor
+    groups: ReceiversByWorker
+    workers: Collection[int]
+    get_transaction: Callable[[], _Transaction | None]
+    _has_disconnected = False
 
     async def __aenter__(self) -> None:
-        self._task = AsyncPeriodicTask(WeakMethod(self._check), _WATCH_INTERVAL_S) if len(self._groups) > 1 else None
+        self._task = AsyncPeriodicTask(WeakMethod(self._check), _WATCH_INTERVAL_S) if len(self.groups) > 1 else None
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._task is not None:
             await self._task.stop()
         if isinstance(error, MeshStorageError) and is_unavailable_or_timed_out(error):
             error.retryable |= self._has_disconnected and error.committed == "no"
-            await self._monitor.find_failed(self._groups, fresh=True)  # A retry must not meet the same worker.
+            await self.monitor.find_failed(self.groups, fresh=True)  # A retry must not meet the same worker.
 
     async def _check(self) -> float | None:
-        if _is_waiting(transaction := self._get_transaction()):
-            failed = await self._monitor.find_failed(self._groups, fresh=True)
-            if not failed.isdisjoint(self._workers):
+        if _is_waiting(transaction := self.get_transaction()):
+            failed = await self.monitor.find_failed(self.groups, fresh=True)
+            if not failed.isdisjoint(self.workers):
                 self._has_disconnected = True
                 _disconnect(transaction)
                 return None

@@ -152,17 +152,11 @@ class AsyncWorkerPools:
         if self._problem is not None or shards is None or self._refreshed_at == -math.inf:
             return (self._problem,) if self._problem else ()
         links = self._by_worker
-        unlinked = (shards.receivers.workers | shards.nodes.workers) - {0, *links}
+        unverified = [link for link in links.values() if not link.is_verified]
+        unlinked = sorted((shards.receivers.workers | shards.nodes.workers) - {0, *links})
         return (
-            *(
-                f"{link.pool.server.address}: {link.problem or 'no response yet'}"
-                for link in links.values()
-                if not link.is_verified
-            ),
-            *(
-                f"the worker of group {worker} has no current metadata; run citus_activate_node"
-                for worker in sorted(unlinked)
-            ),
+            *(f"{link.pool.server.address}: {link.problem or 'no response yet'}" for link in unverified),
+            *(f"the worker of group {worker} has no current metadata; run citus_activate_node" for worker in unlinked),
         )
 
     async def _probe_all(self) -> None:

@@ -39,9 +39,9 @@ skipped, because it would be cancelled anyway."""
 class AsyncReplica:
     """One host from `replica_url`, with its connection pool."""
 
-    def __init__(self, pool: AsyncPool, server: Server) -> None:
+    def __init__(self, pool: AsyncPool) -> None:
         self.pool = pool
-        self.address = server.address
+        self.address = pool.server.address
         self.backoff = ReplicaBackoff()
 
     @property
@@ -81,11 +81,8 @@ class AsyncReplicas:
         settings = replica_settings(settings)
         observer = primary.observer
         self.all = [
-            AsyncReplica(
-                AsyncPool(settings, replica_server, observer and observer.of_replica(replica_server), primary.sessions),
-                replica_server,
-            )
-            for replica_server in server.replicas
+            AsyncReplica(AsyncPool(settings, replica, observer and observer.of_replica(replica), primary.sessions))
+            for replica in server.replicas
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)
         self._query_deadline = 0.0

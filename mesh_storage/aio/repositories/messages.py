@@ -489,9 +489,7 @@ class AsyncMessageRepository(AsyncDeliveryQueue):
 
     async def _delete(self, ids: list[str]) -> int:
         statement = await self._choose_variant(delete_sql.DELETE)
-        row = await self._transaction.fetch_one(statement, {"id": ids})
-        assert row is not None, "the statement always returns one row"
-        deleted, *heads = row
+        ((deleted, *heads),) = await self._transaction.fetch_all(statement, {"id": ids})
         if deleted:
             await self._transaction.execute(delete_sql.DELETE_OUTCOMES, {"id": deleted})
         await self._follow(heads)

@@ -68,12 +68,8 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
 
     async def attempt(self, delivery: Delivery) -> bool:
         """Increment the attempt count of a delivery. Return False if its lease was lost."""
-        return (
-            await self._transaction.execute(
-                settle_sql.ATTEMPT, {**settle_sql.lease(delivery), "attempts": delivery.attempts}
-            )
-            > 0
-        )
+        parameters = {**settle_sql.lease(delivery), "attempts": delivery.attempts}
+        return await self._transaction.execute(settle_sql.ATTEMPT, parameters) > 0
 
     async def ack_and_attempt(self, delivery: Delivery, following: Delivery) -> bool:
         """Acknowledge `delivery`, and increment the attempt count of the next delivery, `following`.

@@ -777,7 +777,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             omits_orphans = False
             while (remaining := number - len(listed)) > 0:
                 parameters = {"receiver": receiver or name, "seq": seq, "limit": remaining}
-                rows = await self._with_messages(build(omits_orphans=omits_orphans), parameters)
+                rows = await self._transaction.fetch_all(build(omits_orphans=omits_orphans), parameters)
+                if lacking := claim_sql.missing_message_ids(rows):
+                    rows = await self._add_messages(rows, lacking)
                 listed += filter(claim_sql.has_message, rows)
                 if len(rows) < remaining:
                     break
@@ -791,20 +793,10 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
 
         return AsyncPaginator(fetch, lambda rows: map(read, rows), claim_sql.read_position, (str, int))
 
-    async def _with_messages(self, statement: Statement, parameters: Parameters) -> list[Row]:
-        """Fetch deliveries with their messages.
-
-        Messages that the join does not find are fetched by a second statement.
-        """
-        rows = await self._transaction.fetch_all(statement, parameters)
-        return await self._add_messages(rows, claim_sql.missing_message_ids(rows))
-
     async def _add_messages(self, rows: list[Row], lacking: list[str]) -> list[Row]:
-        """Fetch the messages with the given ids, and add them to the rows of their deliveries."""
-        if lacking:
-            messages = await self._writer.fetch_messages(lacking, {receiver for receiver, *_ in rows})
-            return claim_sql.with_messages(rows, messages)
-        return rows
+        """Fetch the messages that a statement's join has not found, and add them to the rows of their deliveries."""
+        messages = await self._writer.fetch_messages(lacking, {receiver for receiver, *_ in rows})
+        return claim_sql.with_messages(rows, messages)
 
 
 def _split_by_receiver(rows: Iterable[Row]) -> list[list[Row]]:
