@@ -54,7 +54,6 @@ class AsyncConsumerRouting:
         return not self.spans_workers or self._find(first.receiver) == self._find(second.receiver)
 
     def divide(self, deliveries: Iterable[Delivery]) -> list[list[Delivery]]:
-        """Group deliveries by worker."""
         groups: dict[int, list[Delivery]] = {}
         for delivery in deliveries:
             groups.setdefault(self._find(delivery.receiver) if self.spans_workers else 0, []).append(delivery)

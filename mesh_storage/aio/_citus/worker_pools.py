@@ -182,7 +182,6 @@ class AsyncWorkerPools:
             return [*drawn[:count]]
 
     async def close(self) -> None:
-        """Close all links."""
         for link in self._links.values():
             await link.close()
         await join_owned(self)

@@ -43,11 +43,9 @@ class AsyncWorkerSlots:
         self._semaphores: dict[int, AsyncFairSemaphore] = {}
 
     def get(self, worker: int) -> AsyncFairSemaphore:
-        """Return the slots of one worker."""
         return self._semaphores.setdefault(worker, AsyncFairSemaphore(count_slots(self._pool.size)))
 
     def hold(self, worker: int, timeout: float | None) -> AbstractAsyncContextManager[None]:
-        """Hold one of a worker's slots during the block."""
         limit = min(self._pool.timeout, timeout or math.inf)
         error_class = StorageTimeoutError if limit == timeout else UnavailableError
         return self.get(worker).hold(limit, lambda: error_class(NO_FREE_SLOT, retryable=True))

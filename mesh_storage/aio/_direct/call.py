@@ -57,7 +57,6 @@ class MethodCall:
     kwargs: dict[str, Any]
 
     def __call__(self, uow: AsyncUnitOfWork) -> Any:
-        """Call the repository method in a unit of work."""
         return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)
 
 
@@ -126,7 +125,6 @@ class AsyncCall(AsyncSignal):
         return self.repository.mode(self.method, self.args, self.kwargs) if self.operation.writes else CallMode.READ
 
     def __call__(self, uow: AsyncUnitOfWork) -> Any:
-        """Call the repository method in a unit of work."""
         return getattr(self.repository.select(uow), self.method)(*self.args, **self.kwargs)
 
 

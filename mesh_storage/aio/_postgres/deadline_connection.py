@@ -122,7 +122,6 @@ class AsyncDeadlineConnection(HookedConnection, psycopg.AsyncConnection[Row]):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether a deadline is set and has passed."""
         return self.deadline is not None and clock.now() >= self.deadline
 
     @contextmanager

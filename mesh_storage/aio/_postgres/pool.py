@@ -122,7 +122,6 @@ class AsyncPool:
 
     @property
     def idle(self) -> int:
-        """The number of idle connections in the pool."""
         return len(self._idle)
 
     def without_listeners(self) -> AsyncPool:

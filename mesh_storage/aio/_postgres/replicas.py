@@ -105,7 +105,6 @@ class AsyncReplicas:
         return replicas
 
     def fall_back(self, reason: Reason) -> None:
-        """Log and count that a unit of work fell back to the primary."""
         if number := self._records[reason].due():
             logger.warning(
                 "no replica can serve the read; falling back to the primary",

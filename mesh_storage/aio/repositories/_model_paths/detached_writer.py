@@ -28,7 +28,6 @@ class AsyncDetachedWriter(Generic[M]):
         self._model = model
 
     async def add(self, entities: list[M]) -> list[M]:
-        """Insert objects, and return them."""
         related = self._find_loaded(entities)
         try:
             await choose_write_path(self._transaction, self._model, entities, "add").add(entities)
@@ -55,7 +54,6 @@ class AsyncDetachedWriter(Generic[M]):
         return entities
 
     async def update(self, entity: M) -> M:
-        """Write an object's changes, and return it."""
         entities = [entity]
         preparer = preparer_of(self._model if type(entity) is self._model.model else model_of(type(entity)))
         related = self._find_loaded(entities)
