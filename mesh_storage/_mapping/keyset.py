@@ -103,12 +103,8 @@ def _key(element: Any) -> _Key:
     return _Key(element, operators.desc_op in modifiers, operators.nulls_first_op in modifiers)
 
 
-def _resolve_names(model: ModelInfo[Any], order_by: Any) -> list[Any]:
-    """Return the terms of a sort order, with attributes in place of their names."""
-    return [_resolve_name(model, term) for term in list_terms(order_by)]
-
-
 def _resolve_name(model: ModelInfo[Any], term: Any) -> Any:
+    """Return a term of a sort order, with the attribute in place of its name."""
     if isinstance(term, str):
         return _find_attribute(model, term)
     if not isinstance(term, sa.UnaryExpression) or term.modifier not in SORT_MODIFIERS:
@@ -243,7 +239,7 @@ class Listing(Generic[M]):
         self._selected = model.selected if selected is None else selected
         self._is_paged = is_paged
         if order_by is not None:
-            order_by = _resolve_names(model, order_by)
+            order_by = [_resolve_name(model, term) for term in list_terms(order_by)]
         self._expressions = expressions = Expressions(criteria, order_by)
         self._width, self._order, values, self._pages = expressions.kept(
             (model, self._selected, is_paged), self._describe

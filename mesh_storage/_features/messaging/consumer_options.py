@@ -90,15 +90,11 @@ def find_raise_location(error: Exception) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     first, *called = [frame for frame in frames if not frame.filename.startswith(_PACKAGE)] or frames
     handler_directory = f"{Path(first.filename).parent}{os.sep}"
-    handler_frames = [
-        first,
-        *(
-            frame
-            for frame in called
-            if frame.filename == first.filename or frame.filename.startswith(handler_directory)
-        ),
-    ]
-    return f"{handler_frames[-1].filename}:{handler_frames[-1].lineno}"
+    last = first
+    for frame in called:
+        if frame.filename == first.filename or frame.filename.startswith(handler_directory):
+            last = frame
+    return f"{last.filename}:{last.lineno}"
 
 
 def log_failed(delivery: Delivery, error: Exception, *, is_dead: bool) -> None:

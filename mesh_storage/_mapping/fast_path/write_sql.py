@@ -123,12 +123,7 @@ class WriteStatements:
                 sent = model.values[version].received(sa.bindparam(_EXPECTED, type_=model.values[version].sent_as))
                 condition &= ~_differs(self._columns[version], sent)
             if not names:
-                return model.query(
-                    sa.select(*self._columns.values()).where(condition),
-                    writes=True,
-                    returned=model.identities,
-                    plan=Plan.ONE_ROW,
-                )
+                return self._query(sa.select(*self._columns.values()).where(condition), many=False)
             _, assigned = self._input(names, many=False)
             return self._query(self._build_update(assigned).where(condition), many=False)
 
@@ -218,8 +213,8 @@ class WriteStatements:
                 key_matches = [
                     self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)
                 ]
-            replaced = self._build_update(dict(zip(names, locked, strict=False))).where(*key_matches)
-            return self._query(replaced, number, many=True)
+            replaced = self._build_update(dict(zip(names, locked, strict=False)), number).where(*key_matches)
+            return self._query(replaced, many=True)
 
         parameters = self._parameters(known + names, rows, many=True) | {IDENTITIES: model.identities(compared)}
         return cached((self, "replace", by, known, names), make).bound(parameters)
@@ -263,11 +258,10 @@ class WriteStatements:
             self._model.table, source, sa.and_(*(column == value for column, value in key.items()))
         )
 
-    def _build_update(self, values: Mapping[str, Any]) -> sa.Update:
+    def _build_update(self, values: Mapping[str, Any], *also_returned: Any) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
-        return sa.update(self._table).values(
-            {self._columns[name]: value for name, value in {**renewed, **values}.items()}
-        )
+        assigned = {self._columns[name]: value for name, value in {**renewed, **values}.items()}
+        return sa.update(self._table).values(assigned).returning(*self._columns.values(), *also_returned)
 
     def _as_own(self, expression: Any) -> Any:
         """Rewrite an expression to use the columns of the lightweight `sa.table()` instead of the mapped table."""
@@ -302,14 +296,9 @@ class WriteStatements:
         arrays = {name: [] if column.count(None) == len(column) else column for name, column in columns.items()}
         return {IDENTITIES: (), NUMBER: list(range(len(rows))), **arrays}
 
-    def _query(self, written: Any, *others: Any, many: bool) -> Query:
-        return self._model.query(
-            written.returning(*self._columns.values(), *others),
-            writes=True,
-            of_arrays=many,
-            plan=Plan.FORCED if many else Plan.ONE_ROW,
-            returned=self._model.identities,
-        )
+    def _query(self, statement: Any, *, many: bool) -> Query:
+        plan = Plan.FORCED if many else Plan.ONE_ROW
+        return self._model.query(statement, writes=True, of_arrays=many, plan=plan, returned=self._model.identities)
 
     def _in_order(self, names: Collection[str]) -> Names:
         return tuple(filter(names.__contains__, self._numbers))

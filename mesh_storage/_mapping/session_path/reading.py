@@ -87,15 +87,12 @@ def options(model: ModelInfo[Any], load: Sequence[Any] = ()) -> list[Any]:
     """Return the loader options for `load=`, which load all columns but only the requested relationships."""
     named = [item for item in load if find_relationship(item) is not None]
     given = [item for item in load if find_relationship(item) is None]
-    mapper = model.mapper
     loaders = (_load_plain(item) if item is find_relationship(item) else _load(item) for item in named)
     chosen = [*given, *loaders, *load_subclass_columns(model)]
     # Do not add the default loader options, which could conflict with the caller's options for the same attributes.
     if given:
-        return [
-            *chosen,
-            *(orm.undefer(attribute.class_attribute) for attribute in mapper.column_attrs if attribute.deferred),
-        ]
+        undeferred = (orm.undefer(column.class_attribute) for column in model.mapper.column_attrs if column.deferred)
+        return [*chosen, *undeferred]
     return [*chosen, *_defaults(model, *map(find_relationship, named))]
 
 
@@ -156,19 +153,14 @@ _load_plain = cache(_load)
 @cache
 def _defaults(model: ModelInfo[Any], *requested: orm.RelationshipProperty[Any]) -> list[Any]:
     """Return loader options that load deferred columns and disable eager loading of unrequested relationships."""
-    mapper = model.mapper
-    eager = [
-        relationship
-        for relationship in mapper.relationships
-        if relationship.lazy in _EAGER and relationship not in requested
-    ]
-    has_deferred = any(
-        attribute.deferred for related in mapper.self_and_descendants for attribute in related.column_attrs
-    )
-    return [
-        *(orm.lazyload(relationship.class_attribute) for relationship in eager),
-        *([orm.undefer("*")] if has_deferred else []),
-    ]
+    eager = (relationship for relationship in model.mapper.relationships if relationship.lazy in _EAGER)
+    disabled = [orm.lazyload(relationship.class_attribute) for relationship in eager if relationship not in requested]
+    return [*disabled, *load_deferred_columns(model)]
+
+
+def load_deferred_columns(model: ModelInfo[Any]) -> list[Any]:
+    attributes = (attribute for mapper in model.mapper.self_and_descendants for attribute in mapper.column_attrs)
+    return [orm.undefer("*")] if any(attribute.deferred for attribute in attributes) else []
 
 
 def load_subclass_columns(model: ModelInfo[Any]) -> list[Any]:

@@ -21,6 +21,7 @@ from mesh_storage._mapping.session_path.reading import (
     Reader,
     fetch_unique,
     list_entities,
+    load_deferred_columns,
     load_subclass_columns,
     sort_collections,
     start_loading,
@@ -154,8 +155,5 @@ def _load_all_columns(model: ModelInfo[Any], *, is_related: bool = False) -> lis
 
     Only the objects that a repository returns have their secrets hidden, so related objects are loaded without them.
     """
-    has_deferred = any(
-        attribute.deferred for mapper in model.mapper.self_and_descendants for attribute in mapper.column_attrs
-    )
-    is_loaded = has_deferred and not (is_related and model.unlisted)
-    return [*load_subclass_columns(model), *([orm.undefer("*")] if is_loaded else [])]
+    deferred: list[Any] = [] if is_related and model.unlisted else load_deferred_columns(model)
+    return [*load_subclass_columns(model), *deferred]

@@ -46,8 +46,7 @@ def connect_arguments(settings: Settings) -> dict[str, Any]:
     Raises:
         ConfigurationError: The URL cannot be parsed, or a setting is invalid. The message does not include the URL.
     """
-    arguments = login(settings)
-    return _complete(settings, arguments)
+    return _complete(settings, login(settings))
 
 
 def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
@@ -75,16 +74,11 @@ def replica_arguments(settings: Settings) -> tuple[list[dict[str, Any]], bool]:
         raise ConfigurationError(
             "invalid setting 'replica_url': the number of hosts does not match the number of addresses"
         )
+    shared = primary | _REPLICA_OVERRIDES | {name: value for name, value in url.items() if name not in PER_HOST}
     replicas: list[dict[str, Any]] = []
     for host in hosts:
         address = {name: value for name, value in host.items() if value}
-        arguments = (
-            primary
-            | _REPLICA_OVERRIDES
-            | {name: value for name, value in url.items() if name not in PER_HOST}
-            | address
-        )
-        arguments = _complete(settings, arguments)
+        arguments = _complete(settings, shared | address)
         replicas.append(arguments | {"options": session_settings.for_standby(arguments["options"])})
     return replicas, url.get("load_balance_hosts") == "disable"
 

@@ -167,52 +167,40 @@ def check(arguments: Mapping[str, Any], of: str = "url") -> None:
     """
     for name, value in arguments.items():
         if "\0" in str(value) or any("\ud800" <= character <= "\udfff" for character in str(value)):
-            raise ConfigurationError(
-                f"invalid setting '{_name_setting(name, of)}': it contains NUL or is not valid text"
-            )
+            raise _parameter_error(name, of, "it contains NUL or is not valid text")
     # A host that starts with "@" is an abstract Unix-domain socket.
     hosts = str(arguments.get("host", "")).split(",")
     if any(_NO_HOST.search(host) for host in hosts if not host.startswith("/")):
-        raise ConfigurationError(
-            f"invalid setting '{_name_setting('host', of)}': it contains a space or quotation marks"
-        )
+        raise _parameter_error("host", of, "it contains a space or quotation marks")
     for name, wrong in {
         "host": any("@" in host[1:] or "://" in host for host in hosts),
         "dbname": "://" in str(arguments.get("dbname", "")),
     }.items():
         if wrong:
-            raise ConfigurationError(
-                f"invalid setting '{_name_setting(name, of)}': it contains part of a URL; percent-encode the password"
-            )
+            raise _parameter_error(name, of, "it contains part of a URL; percent-encode the password")
     if re.search(r"(^|[\s+])(-c|--)\+", str(arguments.get("options", ""))):
         raise ConfigurationError(
             f"invalid setting '{of}': \"+\" in its options is not a space; use %20 (quote, not quote_plus)"
         )
     if str(arguments.get("client_encoding", "UTF8")).upper().replace("-", "") not in ("UTF8", "UNICODE", "AUTO"):
         raise ConfigurationError(f"invalid setting '{of}': client_encoding is always UTF8; omit it")
-    _check_ports(arguments, _name_setting("port", of))
+    _check_ports(arguments, of)
     if arguments.get("sslmode", "prefer") not in SSL_MODES:
-        raise ConfigurationError(
-            f"invalid setting '{_name_setting('sslmode', of)}': it must be one of {', '.join(SSL_MODES)}"
-        )
+        raise _parameter_error("sslmode", of, f"it must be one of {', '.join(SSL_MODES)}")
 
 
-def _check_ports(arguments: Mapping[str, Any], setting: str) -> None:
+def _check_ports(arguments: Mapping[str, Any], of: str) -> None:
     ports = str(arguments.get("port", "")).split(",")
     for port in ports:
         # An empty port means the default port (PostgreSQL manual, 34.1.1.3).
         if port and not (WHOLE_NUMBER.fullmatch(port) and 1 <= int(port) <= _MAX_PORT):
-            raise ConfigurationError(f"invalid setting '{setting}': it must be a number from 1 to {_MAX_PORT}")
+            raise _parameter_error("port", of, f"it must be a number from 1 to {_MAX_PORT}")
     hosts = arguments.get("hostaddr") or arguments.get("host")
     if hosts and len(ports) not in (1, len(str(hosts).split(","))):
-        raise ConfigurationError(f"invalid setting '{setting}': specify one port, or as many as there are hosts")
+        raise _parameter_error("port", of, "specify one port, or as many as there are hosts")
 
 
-def _name_setting(name: str, of: str) -> str:
-    """Return the setting name that an error about a libpq parameter should mention.
-
-    If the value came from a setting other than `url`, such as `replica_url`, the name of that setting is returned.
-    """
-    if of != "url":
-        return of
-    return "database" if name == "dbname" else name
+def _parameter_error(name: str, of: str, problem: str) -> ConfigurationError:
+    """Return the error about a libpq parameter. It names the setting that `check` describes."""
+    own_setting = "database" if name == "dbname" else name
+    return ConfigurationError(f"invalid setting '{own_setting if of == 'url' else of}': {problem}")
