@@ -294,15 +294,10 @@ def _element(field: str, argument: Any, example: str) -> Any:
     except (SQLAlchemyError, NotImplementedError):  # It is an association proxy, or a hybrid without SQL.
         element = None
     if not isinstance(element, (sa.ColumnElement, sa.TextClause)):
-        hint = (
-            "; compare an attribute of the model class, and use is_(None) to test for None"
-            if isinstance(argument, bool)
-            else ""
-        )
-        raise InvalidInputError(
-            f"{field} must be SQLAlchemy expressions such as {example}, not {type(argument).__name__}{hint}",
-            field=field,
-        )
+        message = f"{field} must be SQLAlchemy expressions such as {example}, not {type(argument).__name__}"
+        if isinstance(argument, bool):
+            message += "; compare an attribute of the model class, and use is_(None) to test for None"
+        raise InvalidInputError(message, field=field)
     return element  # pyright: ignore[reportUnknownVariableType]
 
 

@@ -306,9 +306,8 @@ class ModelInfo(Generic[M]):
             if purpose == "keys":
                 return self.query(rows.with_only_columns(*self.mapper.primary_key), expressions.form, plan=plan)
             if purpose == "exists":
-                return self.query(
-                    rows.with_only_columns(sa.true()).limit(sa.literal_column("1")), expressions.form, plan=plan
-                )
+                first = rows.with_only_columns(sa.true()).limit(sa.literal_column("1"))
+                return self.query(first, expressions.form, plan=plan)
             return self.query(rows.with_only_columns(sa.func.count()), expressions.form, plan=plan)
 
         return expressions.kept((self, purpose), make).bound({IDENTITIES: None}, expressions.form)

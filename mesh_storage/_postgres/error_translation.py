@@ -285,10 +285,8 @@ def _describe_key(error: psycopg.Error) -> str | None:
     detail = error.diag.message_detail or ""
     if table is None:
         return None
-    if (
-        error.sqlstate in _OF_ROWS and is_library_table(table) and (row := re.search(r"\(([^,]+),", detail))
-    ):  # In a library table, the first column is the key.
-        return repr(row[1])
+    if error.sqlstate in _OF_ROWS and is_library_table(table) and (row := re.search(r"\(([^,]+),", detail)):
+        return repr(row[1])  # In a library table, the first column is the key.
     # When deleting a referenced row fails, the DETAIL field lists the columns of the referenced table, but `table`
     # names the referencing table.
     is_about_table = error.sqlstate == _UNIQUE_VIOLATION or (

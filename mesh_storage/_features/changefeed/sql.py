@@ -121,10 +121,9 @@ class ChangeQuery:
         return [Change(self._names[table], key, version, entry) for (table, key, version), entry in changed]
 
     def _statement(self, sql: str) -> Statement:
-        statement = Statement(sql)
-        statement.binary = self._binary
         has_application_table = any(table.is_as_known for table in self._watched)
-        statement.plan = Plan.FREE if has_application_table else Plan.FORCED
+        statement = Statement(sql, plan=Plan.FREE if has_application_table else Plan.FORCED)
+        statement.binary = self._binary
         return statement
 
     def _with_cursor(self, log: str, changed: str, latest: str) -> str:

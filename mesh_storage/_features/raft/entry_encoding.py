@@ -94,11 +94,8 @@ def _values(values: list[Any], indexes: Sequence[int] = ()) -> tuple[list[str], 
         return texts, [], stored
     data = [validation.content("LogEntry.entry", value) if type(value) is bytes else None for value in values]
     texts, decoded = written([None if type(value) is bytes else value for value in values], "LogEntry.entry", indexes)
-    return (
-        texts,
-        data,
-        [document if content is None else content for document, content in zip(decoded, data, strict=True)],
-    )
+    stored = [document if content is None else content for document, content in zip(decoded, data, strict=True)]
+    return texts, data, stored
 
 
 def _columns(entries: list[Any]) -> Iterable[list[Any]]:

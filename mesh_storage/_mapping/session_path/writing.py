@@ -221,9 +221,8 @@ class Writer:
             elif name in preparer.columns.writable:
                 originals_of(state)[name] = original
         for name, value in values.items():
-            if (
-                name in model.documents or attributes.get(name, ...) is not value
-            ):  # The value was changed in place, or None was replaced by a default.
+            # The value was changed in place, or None was replaced by a default.
+            if name in model.documents or attributes.get(name, ...) is not value:
                 attributes[name] = value
                 flag_modified(entity, name)
         if version in preparer.columns.fixed and expected is not None:

@@ -198,15 +198,11 @@ def _try_to_start(home: Path, version: str, *, temporary: bool) -> None:
             time.sleep(0.02)  # Another process is starting or stopping the server.
             return
         (home / "control").unlink(missing_ok=True)
+        configuration = json.dumps({**_prepare(home, version), "temporary": temporary})
         # The supervisor inherits the file lock, daemonizes itself, and holds the lock until it exits. Python's isolated
         # mode (`-I`) prevents environment variables and the working directory from affecting the supervisor.
         failed = subprocess.call(
-            [
-                sys.executable,
-                "-I",
-                supervisor.__file__,
-                json.dumps({**_prepare(home, version), "temporary": temporary}),
-            ],
+            [sys.executable, "-I", supervisor.__file__, configuration],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=log,

@@ -112,10 +112,8 @@ class ReplicaRequirements:
             return "promoted"
         replayed = state.position
         written = primary.position
-        if (replayed.system, state.database) != (
-            written.system,
-            primary.database,
-        ) or replayed.timeline > written.timeline:
+        is_other_database = (replayed.system, state.database) != (written.system, primary.database)
+        if is_other_database or replayed.timeline > written.timeline:
             return "foreign"
         if self.after is not None and not state.has(self.after):
             return "behind"

@@ -229,11 +229,8 @@ def _encode_without_exponents(value: JSON) -> str:
     kind = _kind(value)
     if kind is dict:
         members: dict[str, JSON] = value
-        return (
-            "{"
-            + ",".join(f"{_encode(key)}:{_encode_without_exponents(member)}" for key, member in members.items())
-            + "}"
-        )
+        pairs = (f"{_encode(key)}:{_encode_without_exponents(member)}" for key, member in members.items())
+        return "{" + ",".join(pairs) + "}"
     if kind is list:
         elements: list[JSON] = value
         return "[" + ",".join(map(_encode_without_exponents, elements)) + "]"

@@ -58,12 +58,10 @@ def is_lane(row: str, *, many_receivers: bool) -> str:
 
 
 def _receiver_of(row: str, column: str, *, many_receivers: bool) -> str:
+    if many_receivers:
+        return f"{row}.receiver"
     # A value that did not depend on `row` would let the planner begin by searching the whole index for it.
-    return (
-        f"{row}.receiver"
-        if many_receivers
-        else f"CASE WHEN {row}.{column} IS NOT NULL THEN CAST(:receiver AS text) END"
-    )
+    return f"CASE WHEN {row}.{column} IS NOT NULL THEN CAST(:receiver AS text) END"
 
 
 def is_listed(state: str, receiver: str = ":receiver") -> str:
