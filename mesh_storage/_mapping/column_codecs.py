@@ -132,7 +132,6 @@ class ColumnCodec:
 
     @property
     def type_name(self) -> str:
-        """The column's SQL type name."""
         return self._kind.compile(dialect())
 
     @property

@@ -227,7 +227,6 @@ _NACK = _Nack()
 
 
 def check_claim(limit: object, lease: object, max_attempts: object) -> tuple[int, timedelta, int]:
-    """Validate the options of a claim."""
     return (
         validation.integer("limit", limit, 1, MAX_ROWS),
         check_lease(lease),
@@ -244,7 +243,6 @@ def bind_claim(receiver: Any, limit: object, lease: object, max_attempts: object
 
 
 def bind_ack(deliveries: Any, *, receiver: object = None, result: object = None) -> Binding:
-    """Bind a call of `messages.ack`."""
     if result is not None and (type(result) is not bytes or len(result) > MAX_VALUE_SIZE):
         return None
     if deliveries.__class__ in (list, tuple) and 0 < len(deliveries) <= _MAX_DELIVERIES:

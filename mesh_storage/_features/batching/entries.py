@@ -111,12 +111,10 @@ _PUT_STATE = _Upsert("state.put", STATE, STATE.put_each_expiring)
 
 
 def bind_put_node_state(node_id: object, state: object) -> Binding:
-    """Bind a call of `node_states.put`."""
     return (_PUT_NODE_STATE, ("node_states", node_id), (node_id, state, None)) if isinstance(node_id, str) else None
 
 
 def bind_merge_node_state(node_id: object, patch: Any) -> Binding:
-    """Bind a call of `node_states.merge`."""
     if not isinstance(node_id, str) or not (type(patch) is dict or isinstance(patch, Mapping)):
         return None
     return _MERGE_NODE_STATE, ("node_states", node_id), (node_id, {**patch}, None)

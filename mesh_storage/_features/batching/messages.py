@@ -109,7 +109,6 @@ _SEND_KEYED = _Insert("messages.send", send_each(keyed=True), is_keyed=True)
 
 
 def bind_store(message: object) -> Binding:
-    """Bind a call of `messages.store`."""
     if not isinstance(message, Message) or not isinstance(message_id := vars(message).get("id"), str):
         return None
     return _STORE, ("messages", message_id), (message, None, None, None)

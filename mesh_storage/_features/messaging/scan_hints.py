@@ -149,5 +149,4 @@ def low_water_marks(connection: object) -> LowWaterMarks:
 
 
 def purge_progress(connection: object) -> PurgeProgress:
-    """Return the purge progress of a connection."""
     return _PURGES.get(connection) or _PURGES.setdefault(connection, PurgeProgress())

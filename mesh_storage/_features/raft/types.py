@@ -65,7 +65,6 @@ class StoredState(NamedTuple):
         return self.last_index == self.snapshot_index
 
     def public(self) -> HardState:
-        """Convert the stored state to the public `HardState` type."""
         return HardState(
             term=self.term,
             vote=self.vote,

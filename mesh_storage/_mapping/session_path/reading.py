@@ -32,7 +32,6 @@ class Reader(Generic[M]):
     for_update: ForUpdate
 
     def find(self, key: Sequence[Any]) -> M | None:
-        """Return the object with the given primary key, or None."""
         model = self.model
         lock = model.lock(self.for_update)
         entity = self.session.get(model.model, tuple(key), options=options(model, self.load), with_for_update=lock)
@@ -40,7 +39,6 @@ class Reader(Generic[M]):
         return entity
 
     def select(self, statement: Any) -> list[M]:
-        """Return the objects that a query selects."""
         return list_entities(self._read_rows(self.model.locked(statement, self.for_update)))
 
     def select_page(self, listing: Listing[Any], place: KeysetPosition | None, limit: int) -> list[Any]:
@@ -55,11 +53,9 @@ class Reader(Generic[M]):
         return rows
 
     def count(self, criteria: Sequence[Any]) -> int:
-        """Return the number of rows that match the criteria."""
         return int(self.session.execute(self._select_matching(criteria, sa.func.count())).scalar_one())
 
     def exists(self, criteria: Sequence[Any]) -> bool:
-        """Return whether any row matches the criteria."""
         return self.session.execute(self._select_matching(criteria, sa.true()).limit(1)).first() is not None
 
     def find_keys(self, criteria: Sequence[Any]) -> Sequence[Any]:

@@ -52,7 +52,6 @@ class Writer:
     """The validated values, used to identify the attribute when the server rejects a value."""
 
     def add(self, entities: Sequence[Any]) -> None:
-        """Insert objects."""
         for entity in entities:
             self._prepare_new(entity)
         self._flush(new=entities)

@@ -39,11 +39,6 @@ def response_timeout(settings: Settings, server: Server) -> float | None:
 
 
 def check_open(*, closed: bool) -> None:
-    """Raise an error if the storage is closed.
-
-    Raises:
-        ClosedError: The storage is closed.
-    """
     if closed:
         raise ClosedError("this storage is closed; open another one")
 

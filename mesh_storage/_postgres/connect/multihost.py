@@ -263,7 +263,6 @@ def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dic
 
 
 def _balance_hosts(places: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the hosts in their original order, or shuffled if `load_balance_hosts` is `random`."""
     if places and places[0].get("load_balance_hosts") == "random":
         random.shuffle(places)
     return places

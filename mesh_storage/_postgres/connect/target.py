@@ -70,5 +70,4 @@ class Server:
 
 
 def replica_settings(settings: Settings) -> Settings:
-    """Return the settings for a replica's connection pool."""
     return settings.model_copy(update={"pool_size": settings.replica_pool_size})
