@@ -150,9 +150,8 @@ def _upgrade(_options: argparse.Namespace, server: Server) -> Answer:
 
 
 def _downgrade(options: argparse.Namespace, server: Server) -> Answer:
-    return _revision_result(
-        downgrading.downgrade_server(options.revision, server, discard=options.discard), options.revision
-    )
+    before = downgrading.downgrade_server(options.revision, server, discard=options.discard)
+    return _revision_result(before, options.revision)
 
 
 def _revision_result(before: str | None, current: str) -> Answer:

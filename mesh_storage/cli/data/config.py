@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Callable
 
 from mesh_storage import ConfigEntry, InvalidInputError, MeshStorage, NotFoundError
-from mesh_storage.cli.data.display import Item, as_json, listing
+from mesh_storage.cli.data.display import Columns, Item, as_json, listing
 from mesh_storage.cli.output import Answer, Exit
 
-_COLUMNS: dict[str, str | Callable[[Item], object]] = {
+_COLUMNS: Columns = {
     "KEY": "key",
     "VALUE": lambda item: as_json(item["value"]),
     "CHANGED": "updated_at",

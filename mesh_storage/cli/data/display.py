@@ -8,15 +8,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
-from mesh_storage import Page
 from mesh_storage._util.redaction import printable
 from mesh_storage.cli.data.table_layout import find_width, lay_out
 from mesh_storage.cli.output import Answer, Exit, show
 from mesh_storage.topology.json_format import exact
 
-T = TypeVar("T")
 Item = dict[str, Any]
 Columns = Mapping[str, str | Callable[[Item], object]]
 """Maps each header to a key of the items or to a function."""
@@ -58,13 +56,9 @@ def plain(value: Any) -> Any:
     """Convert the values that the `json` module cannot encode."""
     if isinstance(value, datetime):
         return value.isoformat()
-    return (
-        value.total_seconds()
-        if isinstance(value, timedelta)
-        else exact(value)
-        if isinstance(value, Decimal)
-        else str(value)
-    )
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    return exact(value) if isinstance(value, Decimal) else str(value)
 
 
 def table(headers: Sequence[str] | None, rows: Iterable[Iterable[object]]) -> str:
@@ -87,23 +81,12 @@ def listing(
 
 
 def item_table(items: list[Item], columns: Columns | Callable[[list[Item]], Columns]) -> str:
-    """Return a table of items."""
     if callable(columns):
         columns = columns(items)
     rows = (
         [item[column] if isinstance(column, str) else column(item) for column in columns.values()] for item in items
     )
     return table([*columns], rows)
-
-
-def iterate_pages(page: Callable[..., Page[T]], *arguments: Any, **options: Any) -> Iterator[Page[T]]:
-    """Yield each page of a listing."""
-    after = None
-    while True:
-        current = page(*arguments, **options, after=after)
-        yield current
-        if (after := current.next) is None:
-            return
 
 
 def warn(options: argparse.Namespace, *warnings: str) -> None:

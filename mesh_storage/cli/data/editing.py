@@ -15,7 +15,6 @@ from mesh_storage.topology.records import Kind
 
 
 def mesh_named(uow: UnitOfWork, name: str) -> Mesh:
-    """Return the mesh with this name."""
     mesh = uow.meshes.find(Mesh.name == name)
     if mesh is None:
         message = f"there is no mesh {name!r}; see `mesh-storage meshes list`, or create it with `meshes add`"

@@ -42,7 +42,6 @@ def _explain_memory_errors(remedy: str) -> Generator[None]:
 
 @_explain_memory_errors("import the file in parts")
 def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    """Run `import`."""
     try:
         with _fewer_garbage_collections(), progress_bar("reading") as report:
             result = topology.import_file(
@@ -98,7 +97,6 @@ def _format_value(value: object) -> str:
 
 @_explain_memory_errors("export one mesh at a time with --mesh")
 def export_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    """Run `export`."""
     if options.mesh is not None:
         storage.run(lambda uow: mesh_named(uow, options.mesh), read_only=True)
     to_stdout = options.file in (None, "-")

@@ -50,11 +50,8 @@ def _save(options: argparse.Namespace, storage: MeshStorage) -> Answer:
                 uow.meshes.update(mesh)
         if key is not None:
             uow.meshes.set_join_key(mesh.id, key)
-    return (
-        Exit.OK,
-        attributes("meshes", mesh),
-        f"{'added' if options.action == 'add' else 'changed'} mesh {mesh.name!r}",
-    )
+    verb = "added" if options.action == "add" else "changed"
+    return Exit.OK, attributes("meshes", mesh), f"{verb} mesh {mesh.name!r}"
 
 
 def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:

@@ -12,7 +12,7 @@ from sqlalchemy import or_
 
 from mesh_storage import InvalidInputError, MeshStorage, MeshStorageError, Node, NodeState
 from mesh_storage.cli.data import queue, routes
-from mesh_storage.cli.data.display import Item, as_json, cell, counted, item_table, iterate_pages, listing, table, warn
+from mesh_storage.cli.data.display import Columns, Item, as_json, cell, counted, item_table, listing, table, warn
 from mesh_storage.cli.data.editing import (
     apply,
     attributes,
@@ -25,7 +25,7 @@ from mesh_storage.cli.data.editing import (
 from mesh_storage.cli.output import Answer, Exit
 from mesh_storage.models.column_types import as_status
 
-_COLUMNS: dict[str, str | Callable[[Item], object]] = {
+_COLUMNS: Columns = {
     "NAME": "name",
     "MESH": "mesh",
     "ADDRESS": "ip_address",
@@ -48,10 +48,14 @@ def _format_labels(labels: dict[str, str]) -> list[str]:
 
 def _items(storage: MeshStorage, *criteria: Any, **filters: Any) -> Iterator[Item]:
     meshes: dict[str | None, str] = {mesh.id: mesh.name for mesh in storage.meshes.stream()}
-    for page in iterate_pages(storage.nodes.page, *criteria, **filters, order_by="name", limit=1000):
+    after: str | None = None
+    while True:
+        page = storage.nodes.page(*criteria, order_by="name", limit=1000, after=after, **filters)
         listed = Node.id.in_([node.id for node in page.items])
         states = {node.id: state for node, state in storage.nodes.with_state(listed, batch_size=1001)}
         yield from (_item(node, meshes.get(node.mesh_id), states.get(node.id)) for node in page.items)
+        if (after := page.next) is None:
+            return
 
 
 def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
