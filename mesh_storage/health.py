@@ -263,10 +263,6 @@ class Health:
         return tuple(advice)
 
     @property
-    def _has_closed_nodes(self) -> bool:
-        return "nodes" in self.hidden_tables and not self.nodes_have_policy
-
-    @property
     def ok(self) -> bool:
         """Whether the database is connected and writable, its schema is compatible, and this role can read its tables.
 
@@ -279,7 +275,8 @@ class Health:
         fits = (
             schema.fits(self.revision, self.oldest_release) and not self.silent_workers and not self.distributed_schema
         )
-        intact = not self.broken and not self.changed_collations and not self._has_closed_nodes
+        has_closed_nodes = "nodes" in self.hidden_tables and not self.nodes_have_policy
+        intact = not self.broken and not self.changed_collations and not has_closed_nodes
         return self.connected and self.writable and fits and readable and intact
 
 

@@ -78,15 +78,14 @@ def _entries(program: Path, dump: Path, selection: Selection) -> Iterator[str]:
     with client_tools.output([program, "--list", dump], path=dump) as listing:
         lines = [line.decode() for line in client_tools.read_lines(listing)]
     app_owned = tuple(f"{namespace} {table} " for namespace, table in selection.app_owned)
+    creates_all = selection.to_create is None
     created = [f" {table.rpartition('.')[2]} " for table in selection.to_create or ()]
     skipped: list[str] = []
     for line in lines:
         attached = _ATTACHED.match(line)
         if attached is None or line.startswith(app_owned, attached.end()):
             yield line
-        elif (selection.to_create is None or any(table in line for table in created)) and not _LIBRARY_TRIGGER.search(
-            line
-        ):
+        elif (creates_all or any(table in line for table in created)) and not _LIBRARY_TRIGGER.search(line):
             skipped.append(line.split(" ", 3)[3].rsplit(" ", 1)[0])
     if skipped:
         logger.warning(

@@ -91,7 +91,12 @@ def _create_policies(connection: Driver, policies: list[_Policy], library_tables
                 pending.append(policy)
     for policy in policies:
         if policy in skipped:
-            _warn_skipped(policy, skipped[policy])
+            logger.warning(
+                "policy skipped: %s (%s); create it before you grant access",
+                policy.entry.name,
+                skipped[policy],
+                extra={"event": "restore", "policy": policy.entry.name},
+            )
         else:
             connection.execute(policy.entry.sql)
 
@@ -104,12 +109,3 @@ def _try_policy(connection: Driver, policy: _Policy) -> str | None:
     except (psycopg.ProgrammingError, psycopg.DataError) as error:
         return error.diag.message_primary
     return None
-
-
-def _warn_skipped(policy: _Policy, cause: str) -> None:
-    logger.warning(
-        "policy skipped: %s (%s); create it before you grant access",
-        policy.entry.name,
-        cause,
-        extra={"event": "restore", "policy": policy.entry.name},
-    )

@@ -202,9 +202,8 @@ def _build_selection_options(connection: Driver, location: Location, service: Ap
     # rows, and reading those sequences would need an extra privilege. The values of the application's sequences are
     # stored in the manifest.
     stateless = [*catalog.sequences(connection, [*location.tables.values()]), *sequences]
-    options = [f"--table={name}" for name in tables + sequences] + [
-        f"--exclude-table-data={name}" for name in stateless
-    ]
+    options = [f"--table={name}" for name in tables + sequences]
+    options += [f"--exclude-table-data={name}" for name in stateless]
     # pg_dump reads names in the connection's encoding. Without `--strict-names`, it would skip any that it misreads.
     return ["--strict-names", *(platforms.text_for_program(option.encode()) for option in options)]
 

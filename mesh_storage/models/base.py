@@ -131,9 +131,8 @@ class Base(DeclarativeBase):
         state: InstanceState[Any] | None = vars(self).get(STATE)
         # For an expired object, the key is available only from the instance state.
         key = state.identity if state is not None and state.identity else map(vars(self).get, names)
-        return (
-            f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in zip(names, key, strict=True))})"
-        )
+        arguments = ", ".join(f"{name}={value!r}" for name, value in zip(names, key, strict=True))
+        return f"{type(self).__name__}({arguments})"
 
 
 type.__setattr__(Base, STATE, _LazyInstanceState())

@@ -109,8 +109,7 @@ def repair_server(server: Server) -> tuple[str, ...]:
             for name in value(connection, f"SELECT {indexes.MISSING}"):
                 runner.retry_while_locked(functools.partial(indexes.rebuild, connection, name))
                 broken += (f"index {name}",)
-            is_distributed = value(connection, f"SELECT {library_triggers.DISTRIBUTED}")
-            if is_distributed:
+            if value(connection, f"SELECT {library_triggers.DISTRIBUTED}"):
                 for receiver, key in rows(connection, stuck_keys.STUCK):
                     runner.retry_while_locked(functools.partial(stuck_keys.free, connection, receiver, key))
                     broken += (f"ordering key {key!r} of {receiver!r}",)

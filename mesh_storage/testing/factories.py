@@ -85,15 +85,9 @@ class AggregateFactory(factory.Factory[M]):
             for result in results.values():
                 _wait(result)
             # The other factories of the library store values, not objects.
-            has_repository = not isinstance(
-                instance, (ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry)
-            )
-            if (
-                has_repository
-                and (state := sa.inspect(instance, raiseerr=False))
-                and state.modified
-                and state.has_identity
-            ):
+            if isinstance(instance, (ConfigEntry, LogEntry, Message, NodeState, RoutingEntry, StateEntry)):
+                return
+            if (state := sa.inspect(instance, raiseerr=False)) and state.modified and state.has_identity:
                 _run_steps(_write(_get_unit(), "update", instance))
 
     @classmethod

@@ -129,12 +129,9 @@ def _acquire(connection: sqlalchemy.Connection, function: str) -> None:
     build in the migrating process would wait for that snapshot to be released. PostgreSQL cannot detect this deadlock,
     because the migrating process holds the lock and builds the index on different connections.
     """
-    timeout_ms: int | None = query_value(connection, _TIMEOUT_MS)
-    timeout = (
-        min(lock_timeouts.MIGRATION_LOCK_TIMEOUT_S, timeout_ms / 1000)
-        if timeout_ms
-        else lock_timeouts.MIGRATION_LOCK_TIMEOUT_S
-    )
+    timeout = lock_timeouts.MIGRATION_LOCK_TIMEOUT_S
+    if timeout_ms := query_value(connection, _TIMEOUT_MS):
+        timeout = min(timeout, timeout_ms / 1000)
     deadline = time.monotonic() + timeout
     for poll in itertools.count(1):
         # psycopg prepares a query that is executed repeatedly, and a prepared query would hold its snapshot until the

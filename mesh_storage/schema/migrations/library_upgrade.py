@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import sqlalchemy
 import sqlalchemy.exc
@@ -62,14 +63,12 @@ def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = la
     config.attributes.update(locked_connection=connection, after_revision=apply_limits)
 
     def attempt() -> None:
-        with caller_connection.restoring_settings(connection, "search_path", "timezone", *_LIMITS):
-            if is_atomic:
-                with caller_connection.atomic(connection):
-                    apply_limits()
-                    command.upgrade(config, "head")
-            else:
-                apply_limits()
-                command.upgrade(config, "head")
+        with (
+            caller_connection.restoring_settings(connection, "search_path", "timezone", *_LIMITS),
+            caller_connection.atomic(connection) if is_atomic else nullcontext(),
+        ):
+            apply_limits()
+            command.upgrade(config, "head")
 
     logger.info("upgrading the mesh_storage schema first", extra={"event": "deploy", "revision": "head"})
     try:

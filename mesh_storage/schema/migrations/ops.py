@@ -186,9 +186,8 @@ def without_policies(table: str) -> Generator[None]:
 
 
 def _holders(table: str) -> str:
-    return (
-        ", ".join(_process(*holder) for holder in _query(_HOLDERS, table)) or "different transactions on each attempt"
-    )
+    processes = ", ".join(_process(*holder) for holder in _query(_HOLDERS, table))
+    return processes or "different transactions on each attempt"
 
 
 def set_short_lock_timeout() -> None:

@@ -20,10 +20,8 @@ def render_item(first: Callable[..., Any] | None, kind: str, item: Any, context:
         return rendered
     if kind == "type":
         module = item.__class__.__module__
-        if (
-            not module.startswith("sqlalchemy.")
-            and get_options(context.migration_context)["user_module_prefix"] is None
-        ):
+        is_user_type = not module.startswith("sqlalchemy.")
+        if is_user_type and get_options(context.migration_context)["user_module_prefix"] is None:
             context.imports.add(f"import {module}")  # Alembic qualifies the type with this module.
     return _render_foreign_key(item, context) if kind == "foreign_key" else False
 

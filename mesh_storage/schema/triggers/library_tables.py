@@ -119,14 +119,9 @@ def triggers_of_lost_nodes() -> Iterator[str]:
     """
     changed, deleted, truncated = OF_NODE_STATES
     is_lost = "OLD.lost_at IS NOT NULL"
+    is_or_becomes_lost = f"{is_lost} OR NEW.lost_at IS NOT NULL"
     triggers = (
-        define_trigger(
-            changed,
-            f"BEFORE UPDATE ON {NODE_STATES}",
-            "ROW",
-            "mesh_node_lost",
-            when=f"{is_lost} OR NEW.lost_at IS NOT NULL",
-        ),
+        define_trigger(changed, f"BEFORE UPDATE ON {NODE_STATES}", "ROW", "mesh_node_lost", when=is_or_becomes_lost),
         define_trigger(deleted, f"BEFORE DELETE ON {NODE_STATES}", "ROW", "mesh_node_lost", when=is_lost),
         define_trigger(truncated, f"AFTER TRUNCATE ON {NODE_STATES}", "STATEMENT", "mesh_changes_lost"),
         *(f"ALTER TABLE {NODE_STATES} ENABLE ALWAYS TRIGGER {name}" for name in OF_NODE_STATES),
