@@ -172,6 +172,15 @@ def test_libpq_variables_override_library_defaults(
     assert connect_arguments(Settings(host="db", application_name="ours"))["application_name"] == "ours"
 
 
+def test_several_ports_apply_to_the_hosts_in_pghost(server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    host = server.pop("host")
+    port = server.get("port", "5432")
+    monkeypatch.setenv("PGHOST", f"{host},{host}")
+    with MeshStorage.open(url_to(server | {"port": f"{port},{port}"})) as storage:
+        assert storage.health().ok
+        assert f":{port},:{port}/" in repr(storage)
+
+
 @pytest.mark.parametrize(
     ("variable", "name"), [("PGHOST", "host"), ("PGPORT", "port"), ("PGUSER", "user"), ("PGDATABASE", "dbname")]
 )

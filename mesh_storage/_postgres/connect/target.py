@@ -47,6 +47,8 @@ class Server:
         ports = str(self.connect.get("port") or "").split(",")
         if len(ports) == 1:
             ports *= len(hosts)
+        elif hosts == [""]:  # The hosts come from PGHOST or a service file.
+            hosts *= len(ports)
         endpoints = ",".join(f"{host}:{port}" if port else host for host, port in zip(hosts, ports, strict=True))
         return "/".join(filter(None, [endpoints, self.connect.get("dbname")])) or "libpq's default address"
 
