@@ -159,18 +159,13 @@ bench-release: install ## Measure the manual's single-server figures and update 
 
 bench-fleet: install ## Replace the recorded fleet results with new capacities; part of bench-release
 	rm -f benchmarks/fleet.json
-	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --repeat 3 --nodes 10000 8000 7000 6000
-	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --repeat 3 --nodes 20000 18000 15000
-	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --latency 2 --nodes 20000 18000 15000
-	$(CAPACITY) --nodes 150000 120000 100000 80000 60000
-	$(CAPACITY) --features tokens --nodes 65000 50000 40000 32000
-	$(CAPACITY) --features metrics --nodes 100000 80000 65000 52000
-	$(CAPACITY) --features sentry --nodes 120000 80000 60000 40000
-	$(CAPACITY) --features tokens metrics sentry --repeat 3 --nodes 50000 40000 30000 24000
-	$(CAPACITY) --features timer --nodes 25000 20000 15000 12000
-	$(CAPACITY) --features tenants --nodes 12000 10000 8000 6000
-	$(CAPACITY) --features tokens metrics tenants --nodes 8000 6000 4000 3000
-	$(CAPACITY) --service baseline --repeat 3 --nodes 35000 25000 20000 15000
+	$(CAPACITY) --features tokens metrics --http 1 --seconds 30 --repeat 2 --nodes 7000 5000 4000 3000
+	$(CAPACITY) --features tokens metrics --http 1 --websockets --seconds 30 --repeat 2 --nodes 20000 15000 12000 9000
+	$(CAPACITY) --features tokens metrics --nodes 40000 30000 24000 18000
+	$(CAPACITY) --features tokens metrics timer --nodes 12000 9000 6000 4000
+	$(CAPACITY) --features tokens metrics tenants --nodes 6000 4000 3000 2000
+	$(CAPACITY) --service baseline --nodes 20000 15000 10000 7000
+	$(FLEET) --page benchmarks/README.md
 	$(FLEET) --page docs/scaling.md
 
 migrate: install ## Upgrade the database at MESH_STORAGE_URL to the head revision
