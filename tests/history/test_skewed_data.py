@@ -51,7 +51,7 @@ def count_rows(databases, service, variant, cases):
 )
 def test_forced_plans_read_at_most_twice_as_much(mesh_storage_databases, service, monkeypatch, variant, cases):
     forced = count_rows(mesh_storage_databases, service, variant, cases)
-    monkeypatch.setattr(IndexPlans, "choose", lambda *_: None)
+    monkeypatch.setattr(IndexPlans, "choose", lambda *_, **__: None)
     free = count_rows(mesh_storage_databases, service, variant, cases)
     assert sum(free) > 0
     failures = [

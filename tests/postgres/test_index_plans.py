@@ -161,6 +161,14 @@ def test_statement_sends_no_settings_once_its_plan_is_cached(storage, monkeypatc
     assert seen == ["off"] * forced + ["on"] * (8 - forced)
 
 
+def test_lookup_with_other_parameter_types_gets_the_settings_again(storage):
+    lookup = Statement(f"SELECT {SETTINGS} FROM mesh_changes_epoch WHERE :number > 0", plan=Plan.ONE_ROW)
+    with storage.begin() as uow:
+        for number in (1, 2**40):  # psycopg sends these as smallint and bigint.
+            seen = [uow._transaction.fetch_one(lookup, {"number": number})[0].split()[0] for _ in range(8)]
+            assert seen == ["off"] * 6 + ["on"] * 2
+
+
 @pytest.mark.parametrize("privilege", ["EXECUTE ON FUNCTION set_config", "SELECT ON pg_proc", "SELECT ON pg_trigger"])
 def test_service_works_on_a_hardened_database(mesh_storage_databases, service, privilege):
     with mesh_storage_databases.fresh() as owner_url, psycopg.connect(owner_url, autocommit=True) as owner:

@@ -54,8 +54,10 @@ class Prepared:
         self.is_reused = True
         """Whether the server keeps the statement under a name, for later executions."""
         self.wrapping: Wrapping | None = None
-        """The commands that apply and restore the planner settings, for as long as the statement needs them."""
-        self._forced_runs = 0
+        """The commands that apply and restore the planner settings."""
+        self.planned: set[bytes] = set()
+        """The server-side names that no longer need those commands, because the server has cached their plans."""
+        self._forced_runs: dict[bytes, int] = {}
         self.transformer = Transformer(context)
         self.dump = self.transformer.dump_sequence
         self.names: dict[tuple[int, ...] | None, bytes] = {}
@@ -70,11 +72,11 @@ class Prepared:
         self.has_loaders = False
         self._context = context
 
-    def count_forced_run(self) -> None:
-        """Stop sending the planner settings once the server has cached a plan that was made with them."""
-        self._forced_runs += 1
-        if self._forced_runs == _UNTIL_CACHED:
-            self.wrapping = None
+    def count_forced_run(self, name: bytes) -> None:
+        """Count a repeated execution with the planner settings. Each set of parameter types has its own plan."""
+        self._forced_runs[name] = self._forced_runs.get(name, 1) + 1
+        if self._forced_runs[name] == _UNTIL_CACHED:
+            self.planned.add(name)
 
     def took(self, seconds: float) -> None:
         """Record the duration of an execution. Two consecutive slow executions mark the query plan as bad."""

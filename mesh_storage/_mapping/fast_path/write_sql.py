@@ -261,7 +261,8 @@ class WriteStatements:
     def _build_update(self, values: Mapping[str, Any], *also_returned: Any) -> sa.Update:
         renewed = {name: self._as_own(value) for name, value in self._set_by.renewed.in_sql.items()}
         assigned = {self._columns[name]: value for name, value in {**renewed, **values}.items()}
-        return sa.update(self._table).values(assigned).returning(*self._columns.values(), *also_returned)
+        returned: list[sa.ColumnElement[Any]] = [*self._columns.values(), *also_returned]
+        return sa.update(self._table).values(assigned).returning(*returned)
 
     def _as_own(self, expression: Any) -> Any:
         """Rewrite an expression to use the columns of the lightweight `sa.table()` instead of the mapped table."""

@@ -175,7 +175,7 @@ class AsyncServerConnection(AsyncDeadlineConnection):
             and (CAN_CLOSE or self._prepared_count < MAX_PREPARED)
         )
 
-    async def run(  # noqa: C901, PLR0912 - function calls would slow down this hot path
+    async def run(  # noqa: C901, PLR0912, PLR0915 - function calls would slow down this hot path
         self,
         statement: Statement,
         parameters: Parameters | None,
@@ -213,12 +213,13 @@ class AsyncServerConnection(AsyncDeadlineConnection):
         values = prepared.dump(prepared.values(parameters), prepared.formats)
         name = prepared.names.get(transformer.types)
         after: Sequence[bytes] = ()
-        if (wrapping := prepared.wrapping) is not None:
+        wrapping = None if name in prepared.planned else prepared.wrapping
+        if wrapping is not None:
             autocommits = self.pgconn.transaction_status == IDLE and not _begins(before)
             apply, after = wrapping.alone if autocommits else wrapping.in_transaction
             before = (*before, *apply)
-            if wrapping.is_temporary:
-                prepared.count_forced_run()
+            if wrapping.is_temporary and name is not None:
+                prepared.count_forced_run(name)
         if sql_log.logger.isEnabledFor(logging.DEBUG):
             for sql in before:
                 sql_log.log_statement(sql)
