@@ -107,6 +107,7 @@ nav:
           - repository: reference/repository.md
           - cache: reference/cache.md
           - models: reference/models.md
+          - log events: reference/log-events.md
           - types: reference/types.md
           - schema: reference/schema.md
           - backup: reference/backup.md

@@ -276,7 +276,7 @@ def section(document: str, heading: str) -> str:
 
 
 STALE = {
-    "logging.md": ("| `slow_unit_of_work` | WARNING |", "| `slow_unit_of_work` | INFO |"),
+    "reference/log-events.md": ("| `slow_unit_of_work` | WARNING |", "| `slow_unit_of_work` | INFO |"),
     "reference/models.md": ("`port` integer | `8443`", "`port` integer | `443`"),
     "reference/nodes.md": ("limit: int = 100", "limit: int = 10"),
     "schema.svg": (">node_name<", ">name<"),
@@ -328,7 +328,7 @@ def test_documented_status_values_match_library_and_examples() -> None:
 
 
 def test_logging_docs_list_every_event_and_field() -> None:
-    events, fields = (list(rows(section("logging.md", heading))) for heading in ("Events", "Fields"))
+    events, fields = (list(rows(section("reference/log-events.md", heading))) for heading in ("Events", "Fields"))
     written = {event for path in SOURCES for event in re.findall(r"""["']event["']:\s*["'](\w+)""", path.read_text())}
     assert {cells[0].strip("`") for cells in events} == written
     in_events = {field for cells in events for field in re.findall(r"\w+", cells[3])}
