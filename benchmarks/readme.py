@@ -47,7 +47,7 @@ def _format_figures(report: Report) -> str:
         [
             "Client CPU to read one message by id",
             f"**{orm_read.cpu_ours:.0f} µs**",
-            f"{orm_read.cpu_baseline:.0f} µs with SQLAlchemy's ORM, {plain_read.cpu_baseline:.0f} µs with psycopg",
+            f"{orm_read.cpu_baseline:,.0f} µs with SQLAlchemy's ORM, {plain_read.cpu_baseline:.0f} µs with psycopg",
         ],
     ]
     return markdown.table(["Measurement", "mesh_storage", "Baseline"], rows, text_columns=3)
