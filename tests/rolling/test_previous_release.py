@@ -65,7 +65,11 @@ def test_previous_release_works_with_names_that_are_unique_per_mesh(
         assert rows(target, "SELECT node_name FROM nodes") == [("gw",), ("gw",)]
 
 
-def test_previous_release_refuses_to_downgrade_unknown_revisions(mesh_storage_url: str, release: Release) -> None:
+def test_previous_release_refuses_to_downgrade_unknown_revisions(
+    mesh_storage_url: str, release: Release, head: str
+) -> None:
+    if head == schema.head():  # The release knows every revision so far, so record a later one.
+        execute(mesh_storage_url, f"UPDATE mesh_revision SET version_num = '{int(head) + 1:04}'")
     status, said = release.run(mesh_storage_url, "-m", "alembic", "downgrade", "0012")
     assert status != 0
     assert "use a newer mesh_storage" in said
