@@ -149,8 +149,8 @@ bench-release: install ## Measure the manual's single-server figures and update 
 	$(BIN)/python -m benchmarks.disk --stored 2000000 --json benchmarks/disk.json --page docs/scaling.md
 	$(BIN)/python -m benchmarks.disk --figures benchmarks/disk.json --page benchmarks/README.md
 	$(MAKE) bench-fleet
-	$(FLEET) --features tokens metrics --http 2 --soak --seconds 600 --nodes 6000
-	$(FLEET) --features tokens metrics --http 2 --websockets --soak --seconds 600 --nodes 20000
+	$(FLEET) --features tokens metrics --http 2 --soak --seconds 300 --nodes 4000
+	$(FLEET) --features tokens metrics --http 2 --websockets --soak --seconds 300 --nodes 12000
 	$(FLEET) --page benchmarks/README.md
 	$(HISTORY)
 	$(HISTORY) --page benchmarks/README.md
