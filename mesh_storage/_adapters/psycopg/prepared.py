@@ -74,6 +74,7 @@ class Prepared:
 
     def count_forced_run(self, name: bytes) -> None:
         """Count a repeated execution with the planner settings. Each set of parameter types has its own plan."""
+        # The first execution had no name yet, so the count starts at one.
         self._forced_runs[name] = self._forced_runs.get(name, 1) + 1
         if self._forced_runs[name] == _UNTIL_CACHED:
             self.planned.add(name)
