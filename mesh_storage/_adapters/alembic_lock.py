@@ -7,36 +7,36 @@ from __future__ import annotations
 
 import gc
 import inspect
+import math
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
+from types import FrameType
 from typing import Any
 
 _LOCK = threading.RLock()
 _replaced: list[Any] = []
 """The values of `EnvironmentContext.__enter__` before each acquisition of the lock. The first is Alembic's own."""
+_waiting: set[int] = set()
+"""The threads that are waiting for the lock."""
 _POLL_INTERVAL_S = 0.05
+_WAIT_IN_ENV_PY_S = 10
 
 
 @contextmanager
 def lock_environments() -> Generator[None]:
     """Let the block run an Alembic command, after the commands that other threads have already started."""
-    from alembic.runtime.migration import MigrationContext
-    from alembic.script import ScriptDirectory
-
-    if _find_script() is None:
-        _wait_for_threads_in(ScriptDirectory.run_env, MigrationContext.run_migrations)
     with _excluding_other_threads():
+        _wait_for_other_commands()
         yield
 
 
 def claim_environment(context: Any) -> Any:
     """From an `env.py`, take the lock until the command ends, and return this thread's replacement for `context`."""
     from alembic.runtime.environment import EnvironmentContext
-    from alembic.runtime.migration import MigrationContext
 
     if (script := _find_script()) is None:
         return context
@@ -46,7 +46,7 @@ def claim_environment(context: Any) -> Any:
         environments = (item for item in gc.get_objects() if type(item) is EnvironmentContext)
         environment = next(item for item in environments if getattr(item, "script", None) is script)
     _lock_until_exit(environment)
-    _wait_for_threads_in(MigrationContext.run_migrations)
+    _wait_for_other_commands()
     return environment.__enter__()
 
 
@@ -67,7 +67,9 @@ def _excluding_other_threads() -> Generator[None]:
     """Hold the lock, and meanwhile make every environment that is entered wait for it."""
     from alembic.runtime.environment import EnvironmentContext
 
+    _waiting.add(threading.get_ident())
     with _LOCK:
+        _waiting.discard(threading.get_ident())
         _replaced.append(EnvironmentContext.__enter__)
         type.__setattr__(EnvironmentContext, "__enter__", _wait_and_enter)
         try:
@@ -77,9 +79,9 @@ def _excluding_other_threads() -> Generator[None]:
 
 
 def _wait_and_enter(environment: Any) -> Any:
-    with _LOCK:
+    with _excluding_other_threads():
         _lock_until_exit(environment)
-        return _replaced[0](environment) if _replaced else environment.__enter__()
+        return _replaced[0](environment)
 
 
 def _lock_until_exit(environment: Any) -> None:
@@ -98,13 +100,28 @@ def _lock_until_exit(environment: Any) -> None:
     environment._remove_proxy = remove_and_unlock
 
 
-def _wait_for_threads_in(*functions: Any) -> None:
-    """Wait until no other thread runs one of these functions. A plain `env.py` takes no lock, so only this shows it."""
-    codes = {function.__code__ for function in functions}
+def _wait_for_other_commands() -> None:
+    """With the lock held, wait until each command of another thread has ended or is waiting for the lock.
+
+    A command that started before the lock was taken may be reading `context`, and only its thread's stack shows it.
+    """
+    from alembic.runtime.migration import MigrationContext
+    from alembic.script import ScriptDirectory
+
+    run_env = ScriptDirectory.run_env.__code__
+    run_revisions = MigrationContext.run_migrations.__code__
+    # Another `env.py` may be waiting for a lock that this one has taken, so wait without a limit only for revisions.
+    deadline = math.inf if _find_script() is None else time.monotonic() + _WAIT_IN_ENV_PY_S
+
+    def is_busy(frame: FrameType) -> bool:
+        in_command = frame.f_globals.get("__name__") == "alembic.command" or frame.f_code is run_env
+        return frame.f_code is run_revisions or (in_command and time.monotonic() < deadline)
+
     while True:
+        ignored = {threading.get_ident(), *_waiting}
         stacks = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
-        del stacks[threading.get_ident()]
-        if not any(frame.f_code in codes for top in stacks.values() for frame, _ in traceback.walk_stack(top)):
+        tops = [top for thread, top in stacks.items() if thread not in ignored]
+        if not any(is_busy(frame) for top in tops for frame, _ in traceback.walk_stack(top)):
             return
         time.sleep(_POLL_INTERVAL_S)
 

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 import pytest
 from alembic import command
 from alembic.runtime.environment import EnvironmentContext
+from alembic.script import ScriptDirectory
 
 from mesh_storage import schema
 from tests.schema.alembic_environment import Environment
@@ -103,6 +104,57 @@ def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url,
 
         command.current(environment.config(steps=[start_upgrade]))
         upgrades[0].result(60)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("migrator", ["library", "application"])
+@pytest.mark.parametrize("paused", ["before env.py", "in env.py"])
+def test_migration_waits_for_command_that_has_not_read_its_context(mesh_storage_url, tmp_path, migrator, paused):
+    application = Environment(tmp_path / "application")
+    upgrade = {"library": schema.upgrade, "application": application.upgrade}[migrator]
+    environment = Environment(tmp_path / "plain")
+    (environment.directory / "env.py").write_text("")
+    event, code = {
+        "before env.py": ("return", EnvironmentContext.__enter__.__code__),
+        "in env.py": ("call", ScriptDirectory.run_env.__code__),
+    }[paused]
+    with ThreadPoolExecutor(1) as threads:
+        upgrades = []
+
+        def start_upgrade(frame, current_event, _argument):
+            if current_event == event and frame.f_code is code:
+                sys.setprofile(None)
+                upgrades.append(threads.submit(upgrade, mesh_storage_url))
+                with pytest.raises(TimeoutError):
+                    upgrades[0].result(1)
+
+        sys.setprofile(start_upgrade)
+        command.current(environment.config())
+        upgrades[0].result(60)
+
+
+LOCKING = """
+from alembic import context
+from mesh_storage import schema
+from {module} import barrier, lock, metadata
+
+barrier.wait(60)
+with lock:
+    schema.run_migrations(context, metadata)
+"""
+
+
+@pytest.mark.slow
+def test_environments_that_share_their_own_lock_do_not_deadlock(mesh_storage_url, tmp_path, monkeypatch):
+    environment = Environment(tmp_path)
+    environment.revise("op.execute('CREATE TABLE seeds AS SELECT 1')")
+    (tmp_path / "env.py").write_text(LOCKING.format(module=__name__))
+    monkeypatch.setitem(globals(), "barrier", threading.Barrier(2))
+    monkeypatch.setitem(globals(), "lock", threading.Lock())
+    monkeypatch.setitem(globals(), "metadata", environment.metadata)
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(environment.upgrade, [mesh_storage_url] * 2))
+    assert rows(mesh_storage_url, "TABLE seeds") == [(1,)]
 
 
 IN_GREENLET = """
