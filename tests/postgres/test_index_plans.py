@@ -161,6 +161,18 @@ def test_statement_sends_no_settings_once_its_plan_is_cached(storage, monkeypatc
     assert seen == ["off"] * forced + ["on"] * (8 - forced)
 
 
+@pytest.mark.one_server
+@pytest.mark.skipif(not connection.CAN_CLOSE, reason="needs libpq 17")
+def test_log_append_sends_no_settings_once_its_plan_is_cached(mesh_storage_databases):
+    with mesh_storage_databases.fresh() as url, psycopg.connect(url, autocommit=True) as owner:
+        owner.execute("ALTER TABLE mesh_consensus_log ADD seen text DEFAULT current_setting('enable_seqscan')")
+        with opened(url) as storage:
+            for index in range(1, 11):
+                storage.consensus_log.append(1, index, {})
+        seen = [value for (value,) in owner.execute("SELECT seen FROM mesh_consensus_log ORDER BY index")]
+    assert (seen[0], seen[-1]) == ("off", "on")
+
+
 def test_lookup_with_other_parameter_types_gets_the_settings_again(storage):
     lookup = Statement(f"SELECT {SETTINGS} FROM mesh_changes_epoch WHERE :number > 0", plan=Plan.ONE_ROW)
     with storage.begin() as uow:
