@@ -14,24 +14,29 @@ import time
 import traceback
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
-from types import FrameType
 from typing import Any
 
 _LOCK = threading.RLock()
 _replaced: list[Any] = []
 """The values of `EnvironmentContext.__enter__` before each acquisition of the lock. The first is Alembic's own."""
-_waiting: set[int] = set()
-"""The threads that are waiting for the lock."""
+_COMMAND_MODULES = ("alembic.command", "alembic.script.base", "env_py")
+"""The modules on the stack of a running command. In `run_sync`, the stack begins in `env.py`."""
 _POLL_INTERVAL_S = 0.05
 _WAIT_IN_ENV_PY_S = 10
+"""How long an `env.py` waits for another one to start its revisions. The other may need a lock that the first holds."""
 
 
 @contextmanager
 def lock_environments() -> Generator[None]:
     """Let the block run an Alembic command, after the commands that other threads have already started."""
-    with _excluding_other_threads():
-        _wait_for_other_commands()
-        yield
+    deadline = math.inf if _find_script() is None else time.monotonic() + _WAIT_IN_ENV_PY_S
+    while True:
+        with _excluding_other_threads():
+            if not _must_wait(deadline):
+                yield
+                return
+        # Wait without the lock, because the other command may depend on a third thread that needs it.
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def claim_environment(context: Any) -> Any:
@@ -46,7 +51,9 @@ def claim_environment(context: Any) -> Any:
         environments = (item for item in gc.get_objects() if type(item) is EnvironmentContext)
         environment = next(item for item in environments if getattr(item, "script", None) is script)
     _lock_until_exit(environment)
-    _wait_for_other_commands()
+    deadline = time.monotonic() + _WAIT_IN_ENV_PY_S
+    while _must_wait(deadline):
+        time.sleep(_POLL_INTERVAL_S)
     return environment.__enter__()
 
 
@@ -67,9 +74,7 @@ def _excluding_other_threads() -> Generator[None]:
     """Hold the lock, and meanwhile make every environment that is entered wait for it."""
     from alembic.runtime.environment import EnvironmentContext
 
-    _waiting.add(threading.get_ident())
     with _LOCK:
-        _waiting.discard(threading.get_ident())
         _replaced.append(EnvironmentContext.__enter__)
         type.__setattr__(EnvironmentContext, "__enter__", _wait_and_enter)
         try:
@@ -100,30 +105,22 @@ def _lock_until_exit(environment: Any) -> None:
     environment._remove_proxy = remove_and_unlock
 
 
-def _wait_for_other_commands() -> None:
-    """With the lock held, wait until each command of another thread has ended or is waiting for the lock.
+def _must_wait(deadline: float) -> bool:
+    """With the lock held, tell whether another thread is in a revision or, until the deadline, anywhere in a command.
 
     A command that started before the lock was taken may be reading `context`, and only its thread's stack shows it.
     """
     from alembic.runtime.migration import MigrationContext
-    from alembic.script import ScriptDirectory
 
-    run_env = ScriptDirectory.run_env.__code__
-    run_revisions = MigrationContext.run_migrations.__code__
-    # Another `env.py` may be waiting for a lock that this one has taken, so wait without a limit only for revisions.
-    deadline = math.inf if _find_script() is None else time.monotonic() + _WAIT_IN_ENV_PY_S
-
-    def is_busy(frame: FrameType) -> bool:
-        in_command = frame.f_globals.get("__name__") == "alembic.command" or frame.f_code is run_env
-        return frame.f_code is run_revisions or (in_command and time.monotonic() < deadline)
-
-    while True:
-        ignored = {threading.get_ident(), *_waiting}
-        stacks = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
-        tops = [top for thread, top in stacks.items() if thread not in ignored]
-        if not any(is_busy(frame) for top in tops for frame, _ in traceback.walk_stack(top)):
-            return
-        time.sleep(_POLL_INTERVAL_S)
+    if len(_replaced) > 1:  # This thread has already waited, when it first took the lock.
+        return False
+    stacks = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
+    # A thread whose innermost frame is in this module is this thread, or else is waiting for the lock.
+    tops = [top for top in stacks.values() if top.f_globals is not globals()]
+    frames = [frame for top in tops for frame, _ in traceback.walk_stack(top)]
+    if any(frame.f_code is MigrationContext.run_migrations.__code__ for frame in frames):
+        return True
+    return time.monotonic() < deadline and any(frame.f_globals.get("__name__") in _COMMAND_MODULES for frame in frames)
 
 
 def _find_script() -> object:

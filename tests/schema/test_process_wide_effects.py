@@ -9,11 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from alembic import command
+from alembic import command, context
 from alembic.runtime.environment import EnvironmentContext
 from alembic.script import ScriptDirectory
 
 from mesh_storage import schema
+from mesh_storage._adapters import alembic_lock
 from tests.schema.alembic_environment import Environment
 from tests.support.schema_helpers import rows
 
@@ -57,6 +58,19 @@ for step in context.config.attributes["steps"]:
     step()
 assert context.script is script
 """
+PLAIN_IN_GREENLET = """
+import asyncio
+from alembic import context
+from sqlalchemy.util import greenlet_spawn
+
+def migrate():
+    script = context.script
+    for step in context.config.attributes["steps"]:
+        step()
+    assert context.script is script
+
+asyncio.run(greenlet_spawn(migrate))
+"""
 
 
 @pytest.mark.extended
@@ -91,9 +105,10 @@ def test_commands_that_start_together_migrate_their_own_databases(mesh_storage_d
 
 
 @pytest.mark.extended
-def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url, tmp_path):
+@pytest.mark.parametrize("source", [PLAIN, PLAIN_IN_GREENLET], ids=["sync", "async"])
+def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url, tmp_path, source):
     environment = Environment(tmp_path)
-    (tmp_path / "env.py").write_text(PLAIN)
+    (tmp_path / "env.py").write_text(source)
     with ThreadPoolExecutor(1) as threads:
         upgrades = []
 
@@ -108,15 +123,15 @@ def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url,
 
 @pytest.mark.extended
 @pytest.mark.parametrize("migrator", ["library", "application"])
-@pytest.mark.parametrize("paused", ["before env.py", "in env.py"])
+@pytest.mark.parametrize("paused", ["before run_env", "in run_env"])
 def test_migration_waits_for_command_that_has_not_read_its_context(mesh_storage_url, tmp_path, migrator, paused):
     application = Environment(tmp_path / "application")
     upgrade = {"library": schema.upgrade, "application": application.upgrade}[migrator]
     environment = Environment(tmp_path / "plain")
     (environment.directory / "env.py").write_text("")
     event, code = {
-        "before env.py": ("return", EnvironmentContext.__enter__.__code__),
-        "in env.py": ("call", ScriptDirectory.run_env.__code__),
+        "before run_env": ("return", EnvironmentContext.__enter__.__code__),
+        "in run_env": ("call", ScriptDirectory.run_env.__code__),
     }[paused]
     with ThreadPoolExecutor(1) as threads:
         upgrades = []
@@ -127,33 +142,54 @@ def test_migration_waits_for_command_that_has_not_read_its_context(mesh_storage_
                 upgrades.append(threads.submit(upgrade, mesh_storage_url))
                 with pytest.raises(TimeoutError):
                     upgrades[0].result(1)
+                assert migrator == "application" or context.script.dir == str(environment.directory)
 
         sys.setprofile(start_upgrade)
-        command.current(environment.config())
+        try:
+            command.current(environment.config())
+        finally:
+            sys.setprofile(None)
         upgrades[0].result(60)
 
 
 LOCKING = """
 from alembic import context
 from mesh_storage import schema
-from {module} import barrier, lock, metadata
+from {module} import barrier, lock, metadata, steps
 
 barrier.wait(60)
-with lock:
+assert lock.acquire(timeout=30), "the environments have deadlocked"
+try:
+    while steps:
+        steps.pop()()
     schema.run_migrations(context, metadata)
+finally:
+    lock.release()
 """
 
 
-@pytest.mark.slow
-def test_environments_that_share_their_own_lock_do_not_deadlock(mesh_storage_url, tmp_path, monkeypatch):
+@pytest.mark.extended
+def test_environments_that_share_their_own_lock_do_not_deadlock_with_an_upgrade(
+    mesh_storage_url, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(alembic_lock, "_WAIT_IN_ENV_PY_S", 0.5)
     environment = Environment(tmp_path)
     environment.revise("op.execute('CREATE TABLE seeds AS SELECT 1')")
     (tmp_path / "env.py").write_text(LOCKING.format(module=__name__))
     monkeypatch.setitem(globals(), "barrier", threading.Barrier(2))
     monkeypatch.setitem(globals(), "lock", threading.Lock())
     monkeypatch.setitem(globals(), "metadata", environment.metadata)
-    with ThreadPoolExecutor(2) as threads:
+    with ThreadPoolExecutor(3) as threads:
+        upgrades = []
+
+        def start_upgrade():
+            upgrades.append(threads.submit(schema.upgrade, mesh_storage_url))
+            with pytest.raises(TimeoutError):
+                upgrades[0].result(1)
+
+        monkeypatch.setitem(globals(), "steps", [start_upgrade])
         list(threads.map(environment.upgrade, [mesh_storage_url] * 2))
+        upgrades[0].result(60)
     assert rows(mesh_storage_url, "TABLE seeds") == [(1,)]
 
 
