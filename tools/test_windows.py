@@ -62,7 +62,8 @@ def wine_environment() -> dict[str, str]:
 def install() -> None:
     """Install Windows Python with the versions of requirements.lock, unless an earlier run did."""
     lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
-    state = hashlib.sha256(lock.encode() + REQUIREMENTS.read_bytes()).hexdigest()
+    project = (ROOT / "pyproject.toml").read_bytes()
+    state = hashlib.sha256(lock.encode() + REQUIREMENTS.read_bytes() + project).hexdigest()
     marker = HOME / ".installed"
     if marker.exists() and marker.read_text() == state:
         return
@@ -101,7 +102,10 @@ def install_packages(lock: str) -> None:
     target = ["--target", str(PACKAGES), "--platform", "win_amd64", "--python-version", PYTHON_VERSION]
     options = ["--quiet", "--disable-pip-version-check", "--only-binary", ":all:", "--no-compile", "--upgrade"]
     files = ["--constraint", str(constraints), "--requirement", str(REQUIREMENTS)]
-    subprocess.run([sys.executable, "-m", "pip", "install", *options, *target, *files, *needed], check=True)
+    pip = [sys.executable, "-m", "pip", "install", *options, *target]
+    subprocess.run([*pip, *files, *needed], check=True)
+    # Alembic finds the library's plugin only through the entry points of an installed package.
+    subprocess.run([*pip, "--no-deps", "--no-build-isolation", "--editable", str(ROOT)], check=True)
 
 
 @contextmanager
