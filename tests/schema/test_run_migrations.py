@@ -179,7 +179,9 @@ def test_concurrent_index_build_outlasts_short_migration_lock_timeout(
     with ThreadPoolExecutor(1) as threads, psycopg.connect(mesh_storage_url) as writing:
         writing.execute("INSERT INTO sites DEFAULT VALUES")
         upgrade = threads.submit(environment.upgrade, mesh_storage_url)
-        assert eventually(lambda: len(rows(mesh_storage_url, waits)) == 1, 20)
+        is_settled = eventually(lambda: upgrade.done() or len(rows(mesh_storage_url, waits)) == 1, 20)
+        assert is_settled, rows(mesh_storage_url, "SELECT datname, state, wait_event, query FROM pg_stat_activity")
+        assert not upgrade.done(), upgrade.result()
         writing.commit()
         upgrade.result(30)
     valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = 'sites_id_idx'::regclass"
