@@ -106,9 +106,9 @@ def _lock_until_exit(environment: Any) -> None:
 
 
 def _must_wait(deadline: float) -> bool:
-    """With the lock held, tell whether another thread is in a revision or, until the deadline, anywhere in a command.
+    """Return whether another thread is running a command. After the deadline, only running revisions count.
 
-    A command that started before the lock was taken may be reading `context`, and only its thread's stack shows it.
+    The caller holds the lock. A command that started earlier may still read `context`, and only its stack shows it.
     """
     from alembic.runtime.migration import MigrationContext
 

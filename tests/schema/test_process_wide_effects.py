@@ -73,6 +73,13 @@ asyncio.run(greenlet_spawn(migrate))
 """
 
 
+def still_waiting(future):
+    """Check that the future does not finish within a second, and return it."""
+    with pytest.raises(TimeoutError):
+        future.result(1)
+    return future
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("first", ["", "import alembic.autogenerate, alembic.command"], ids=["alone", "after Alembic"])
 def test_import_changes_no_class_of_alembic_and_no_global_listener(first):
@@ -113,9 +120,7 @@ def test_upgrade_waits_for_plain_environment_of_another_thread(mesh_storage_url,
         upgrades = []
 
         def start_upgrade():
-            upgrades.append(threads.submit(schema.upgrade, mesh_storage_url))
-            with pytest.raises(TimeoutError):
-                upgrades[0].result(1)
+            upgrades.append(still_waiting(threads.submit(schema.upgrade, mesh_storage_url)))
 
         command.current(environment.config(steps=[start_upgrade]))
         upgrades[0].result(60)
@@ -139,9 +144,7 @@ def test_migration_waits_for_command_that_has_not_read_its_context(mesh_storage_
         def start_upgrade(frame, current_event, _argument):
             if current_event == event and frame.f_code is code:
                 sys.setprofile(None)
-                upgrades.append(threads.submit(upgrade, mesh_storage_url))
-                with pytest.raises(TimeoutError):
-                    upgrades[0].result(1)
+                upgrades.append(still_waiting(threads.submit(upgrade, mesh_storage_url)))
                 assert migrator == "application" or context.script.dir == str(environment.directory)
 
         sys.setprofile(start_upgrade)
@@ -183,9 +186,7 @@ def test_environments_that_share_their_own_lock_do_not_deadlock_with_an_upgrade(
         upgrades = []
 
         def start_upgrade():
-            upgrades.append(threads.submit(schema.upgrade, mesh_storage_url))
-            with pytest.raises(TimeoutError):
-                upgrades[0].result(1)
+            upgrades.append(still_waiting(threads.submit(schema.upgrade, mesh_storage_url)))
 
         monkeypatch.setitem(globals(), "steps", [start_upgrade])
         list(threads.map(environment.upgrade, [mesh_storage_url] * 2))
