@@ -79,6 +79,7 @@ def test_migrations_match_the_models(mesh_storage_url):
         pytest.fail(f"the models differ from the revisions in alembic/versions/: {error}")
 
 
+@pytest.mark.heavy
 def test_revisions_match_the_declarations_and_the_naming_rule(mesh_storage_databases):
     with mesh_storage_databases.fresh(with_schema=False) as url:
         schema.upgrade(url, LAST_UNPREFIXED_REVISION)
@@ -108,6 +109,7 @@ def check_added_columns(table, added):
         )
 
 
+@pytest.mark.heavy
 def test_newest_revision_can_be_reverted_and_repeated(mesh_storage_databases):
     previous = schema.revisions()[-2]
     with mesh_storage_databases.fresh(with_schema=False) as url:

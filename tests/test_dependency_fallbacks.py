@@ -43,7 +43,6 @@ def hide(monkeypatch):
     return hide_attribute
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name"),
     [

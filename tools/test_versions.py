@@ -15,7 +15,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 HOME = ROOT / "build" / "versions"
-UV = HOME / "uv" / "bin" / "uv"
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
 TESTS = (
     "tests/test_dependencies.py",
@@ -57,21 +56,18 @@ def prepare(name: str) -> Path:
 
 
 def uv(*arguments: str) -> None:
-    subprocess.run([UV, "--quiet", *arguments], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "tools/install.py", "--uv", "--quiet", *arguments], cwd=ROOT, check=True)
 
 
 def main(arguments: Sequence[str]) -> int:
     own_end = arguments.index("--") if "--" in arguments else len(arguments)
     names = arguments[:own_end] or tuple(RESOLUTIONS)
     tests = arguments[own_end + 1 :] or TESTS
-    if not UV.exists():
-        subprocess.run([sys.executable, "-m", "venv", UV.parent.parent], check=True)
-        subprocess.run([UV.with_name("pip"), "install", "--quiet", "uv"], check=True)
     results: dict[str, int] = {}
     for name in names:
         python = prepare(name)
         print(f"== the {name} versions: {HOME / name}.txt", flush=True)
-        options = ["-p", "no:cacheprovider", "-m", "not slow", "-n", "2", "--dist", "worksteal"]
+        options = ["-p", "no:cacheprovider", "-m", "not heavy and not variant", "-n", "2", "--dist", "worksteal"]
         results[name] = subprocess.run([python, "-m", "pytest", *options, *tests], cwd=ROOT, check=False).returncode
     for name, result in results.items():
         print(f"{name} versions: {f'failed (pytest ended with {result})' if result else 'passed'}")

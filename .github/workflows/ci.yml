@@ -27,12 +27,12 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make check
-      - run: make test-versions VERSIONS=lowest
+      - run: make types-all test-versions VERSIONS=lowest
 
   pairs:
     name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgresql }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
@@ -88,7 +88,7 @@ jobs:
       - uses: ./.github/actions/setup
       - run: make demo
       - run: make test
-      - name: Run the slow tests of the bundled server
+      - name: Run the heavy tests of the bundled server
         run: make test T=tests/postgres/embedded
 
   windows:
@@ -119,16 +119,22 @@ jobs:
           python -m tools.test_windows
 
   weekly:
+    name: Weekly, ${{ matrix.command }}
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 120 # The longest command, test-heavy, takes up to an hour on two cores.
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - make test-heavy
+          - make test-oldest-server
+          - make test-versions
+          - make lock && make test-ci
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: make test-all
-      - name: Run all but the slow tests on the newest dependencies
-        if: ${{ !cancelled() }}
-        run: make lock && make test T="-m 'not slow'"
+      - run: ${{ matrix.command }}

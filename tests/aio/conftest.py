@@ -43,7 +43,7 @@ def loop() -> str:
 
 
 each_loop = pytest.mark.parametrize(
-    "loop", ["asyncio", pytest.param("uvloop", marks=[pytest.mark.slow, needs_posix("uvloop")])]
+    "loop", ["asyncio", pytest.param("uvloop", marks=[pytest.mark.variant, needs_posix("uvloop")])]
 )
 
 

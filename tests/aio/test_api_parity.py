@@ -13,8 +13,6 @@ from mesh_storage.sync import repositories
 from mesh_storage.sync._cache import repositories as cached
 from tests.support.processes import python
 
-pytestmark = pytest.mark.slow
-
 ORIGINALS = {
     "CachedRepository": "StateRepository",
     "CachedMeshes": "MeshRepository",
@@ -57,6 +55,7 @@ def test_cached_repository_methods_match_signatures_of_original_repository(name:
 # Imports
 
 
+@pytest.mark.heavy
 def test_sync_api_imports_neither_aio_package_nor_greenlet() -> None:
     imported = python(
         "import sys, mesh_storage.schema\n"
@@ -68,6 +67,7 @@ def test_sync_api_imports_neither_aio_package_nor_greenlet() -> None:
     assert imported == "[]"
 
 
+@pytest.mark.heavy
 def test_importing_aio_without_greenlet_suggests_async_extra() -> None:
     code = """
 import sys

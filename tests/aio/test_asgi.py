@@ -83,7 +83,6 @@ def finish_eagerly(loop, coroutine):
     return future
 
 
-@pytest.mark.slow
 def test_disconnect_seen_by_eager_task_ends_the_poll(run):
     async def handle(storage, events):
         events.put_nowait(DISCONNECT)
@@ -97,7 +96,6 @@ def test_disconnect_seen_by_eager_task_ends_the_poll(run):
     run(handle)
 
 
-@pytest.mark.slow
 def test_timeout_error_of_claim_is_not_taken_for_a_disconnect(run):
     def list_receivers():
         yield "b"

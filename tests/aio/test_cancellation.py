@@ -28,8 +28,8 @@ from tests.aio.conftest import (
     put,
     storage_at_rest,
 )
-from tests.conftest import FROZEN_S, frozen
 from tests.support.helpers import at_commit, occupied_async
+from tests.support.processes import FROZEN_S, frozen
 from tests.support.tcp_proxy import Relay, relayed
 from tests.support.timing import repeat_if_slow, within
 
@@ -87,7 +87,7 @@ async def cancel_at_random(storage: AsyncMeshStorage, numbers: range, chance: ra
     return {number for number, end in zip(numbers, ends, strict=True) if end is None}, hits
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_random_task_cancellations_leave_no_leaks_or_partial_commits(
     run: Run, mesh_storage_url: str, watch: Watch
 ) -> None:
@@ -199,7 +199,7 @@ def test_canceling_task_during_stream_releases_connection(run_at_rest: RunAtRest
     run_at_rest(work)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("rows", [0, 10_000])
 def test_canceling_task_during_watch_releases_connection(run_at_rest: RunAtRest, watch: Watch, rows: int) -> None:
     watch.other.execute("INSERT INTO mesh_state (key, value) SELECT n, 'x' FROM generate_series(1, %s) n", [rows])
@@ -271,6 +271,7 @@ def test_canceling_task_while_connecting_leaves_pool_usable(
         run(main(relay))
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("times", [1, 2, 3])
 def test_canceling_idle_task_inside_savepoint_rolls_back_whole_transaction(
     run_at_rest: RunAtRest, watch: Watch, times: int
@@ -331,6 +332,7 @@ def test_asyncio_timeout_inside_savepoint_rolls_back_only_that_savepoint(run_at_
     run_at_rest(work)
 
 
+@pytest.mark.timing
 def test_asyncio_timeout_during_statement_prevents_commit(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         with pytest.raises(TimeoutError):
@@ -378,7 +380,7 @@ async def undo(uow: AsyncUnitOfWork, freeze: Callable[[float], None]) -> None:
         raise ValueError
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize(("act", "timeout"), [(call, 0.5), (send_much, None), (pause, None), (undo, None)])
 @repeat_if_slow
 def test_task_cancellation_does_not_hang_when_server_is_frozen(run: Run, act: Any, timeout: float | None) -> None:

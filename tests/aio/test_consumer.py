@@ -32,6 +32,7 @@ async def with_messages(url: str, count: int, work: Callable[[AsyncMeshStorage],
             return [entry.key async for entry in uow.state.stream()], left.due, " ".join(str(e.reason) for e in dead)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("cancellations", "stored", "due"),
     [(1, ["m-1"], 2), (2, [], 3)],
@@ -79,6 +80,7 @@ def test_second_cancellation_stops_concurrent_handlers_and_requeues_deliveries(r
     assert run(with_messages(mesh_storage_url, 3, work)) == ([], 3, "")
 
 
+@pytest.mark.timing
 def test_async_consumer_survives_handler_that_awaits_canceled_task(run: Run, mesh_storage_url: str) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         stop = asyncio.Event()
@@ -188,7 +190,6 @@ def test_async_consume_rejects_invalid_handler_before_claiming_deliveries(
     assert run(with_messages(mesh_storage_url, 1, work)) == ([], 1, "")
 
 
-@pytest.mark.slow
 def test_handler_cannot_use_its_unit_of_work_while_another_task_connects_it(run_at_rest):
     results = []
 

@@ -34,6 +34,7 @@ async def hold(block: Any, entered: asyncio.Event) -> None:
         await (held if isinstance(held, AsyncMirror) else asyncio.Event()).wait()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("block", [leader, lambda storage: storage.mirror("state", poll=POLL)], ids=["lease", "mirror"])
 def test_canceling_async_lease_or_mirror_at_any_point_leaks_nothing(
     run_at_rest: RunAtRest, watch: Watch, block: Any
@@ -79,6 +80,7 @@ def test_async_lease_is_released_despite_repeated_cancellation(run_at_rest: RunA
     run_at_rest(work)
 
 
+@pytest.mark.timing
 @pytest.mark.usefixtures("frequent_renewals")
 def test_canceling_lease_waiters_does_not_affect_current_holder(run_at_rest: RunAtRest, watch: Watch) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
@@ -96,6 +98,7 @@ def test_canceling_lease_waiters_does_not_affect_current_holder(run_at_rest: Run
     run_at_rest(work)
 
 
+@pytest.mark.timing
 def test_lease_renewal_task_ends_on_exit_or_garbage_collection(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"a", ttl=HOUR):
@@ -112,7 +115,7 @@ def test_lease_renewal_task_ends_on_exit_or_garbage_collection(run_at_rest: RunA
     run_at_rest(work)
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_async_lease_is_lost_when_event_loop_blocks_past_ttl(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.lease("leader", b"a", ttl=TTL) as lease:
@@ -157,7 +160,6 @@ def test_async_mirror_wait_reports_changes_made_while_task_was_busy(run_at_rest:
     run_at_rest(work)
 
 
-@pytest.mark.extended
 def test_loading_large_mirror_does_not_block_event_loop(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         async with storage.begin() as uow:

@@ -20,7 +20,7 @@ from tests.aio.conftest import Run, RunAtRest, Watch, assert_eventually, each_lo
 from tests.support.helpers import occupied_async
 from tests.support.processes import python
 
-pytestmark = [pytest.mark.slow, each_loop]
+pytestmark = each_loop
 
 COLD_START = """
 import asyncio, gc, sys, time
@@ -52,6 +52,7 @@ else:
 """
 
 
+@pytest.mark.heavy
 def test_async_open_and_close_do_not_block_event_loop(loop: str) -> None:
     # CPU contention from other processes can look like a blocked event loop. Blocking by the library would occur in
     # every run, so the test uses the best of several runs. Each run is a new process, because the first open imports
@@ -100,6 +101,7 @@ def test_closing_async_storage_immediately_fails_tasks_waiting_for_connection(
     run(main())
 
 
+@pytest.mark.timing
 def test_canceled_close_still_stops_embedded_server(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         storage = await AsyncMeshStorage.open(f"embedded:{tmp_path}")
@@ -116,6 +118,7 @@ def test_canceled_close_still_stops_embedded_server(run: Run, tmp_path: Path) ->
     run(main())
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("begun", ["control", "data/postmaster.pid", "data/global/pg_control"])
 def test_canceled_open_leaves_no_embedded_server_running(run: Run, tmp_path: Path, begun: str) -> None:
     async def main() -> None:
@@ -149,6 +152,7 @@ def test_abandoned_async_stream_leaves_no_open_transaction(run_at_rest: RunAtRes
     run_at_rest(work)
 
 
+@pytest.mark.heavy
 def test_async_stream_memory_use_stays_bounded(run_at_rest: RunAtRest, watch: Watch) -> None:
     rows = 100_000
     watch.connection.execute(

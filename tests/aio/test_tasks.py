@@ -92,7 +92,6 @@ def test_task_outliving_its_unit_of_work_does_not_affect_later_transactions(
     run_at_rest(work, pool_size=10)
 
 
-@pytest.mark.slow
 def test_canceling_add_many_while_it_populates_objects_prevents_commit(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(5000)]
@@ -109,7 +108,7 @@ def test_canceling_add_many_while_it_populates_objects_prevents_commit(run_at_re
     run_at_rest(work)
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_large_add_many_does_not_block_event_loop(run_at_rest: RunAtRest) -> None:
     async def work(storage: AsyncMeshStorage) -> None:
         nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(20_000)]

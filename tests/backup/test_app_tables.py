@@ -22,8 +22,6 @@ from mesh_storage.schema import roles
 from mesh_storage.testing import Databases
 from tests.backup.helpers import definition, rewrite, run, server_of, texts
 
-pytestmark = pytest.mark.slow
-
 OWN = """
     CREATE SCHEMA app;
     CREATE TYPE kind AS ENUM ('edge', 'core');
@@ -112,6 +110,7 @@ def storage_of_service(service: Server) -> Iterator[MeshStorage]:
         yield storage
 
 
+@pytest.mark.heavy
 def test_restore_recreates_application_tables_and_rows_in_empty_database(
     service: Server, bare: Server, tmp_path: Path
 ) -> None:
@@ -150,6 +149,7 @@ def test_backup_logs_warning_listing_omitted_application_tables(
         assert f": {', '.join(left_out)}; to include them, pass --table NAME" in record.getMessage()
 
 
+@pytest.mark.heavy
 def test_restore_creates_application_tables_when_only_library_tables_exist(
     service: Server, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
@@ -162,6 +162,7 @@ def test_restore_creates_application_tables_when_only_library_tables_exist(
         assert last_numbers(deployed) == last_numbers(service)
 
 
+@pytest.mark.heavy
 def test_restore_with_overwrite_reloads_application_tables_without_rewinding_sequences(
     service: Server, tmp_path: Path
 ) -> None:
@@ -186,6 +187,7 @@ def test_restore_with_overwrite_reloads_application_tables_without_rewinding_seq
     assert (rows(service), definition(service)) == (before, form)
 
 
+@pytest.mark.heavy
 def test_backup_is_consistent_across_library_and_application_tables_during_writes(
     service: Server, storage_of_service: MeshStorage, bare: Server, tmp_path: Path
 ) -> None:

@@ -12,8 +12,6 @@ from tests.support.both_apis import opener
 from tests.support.helpers import listening
 from tools.archives import extract
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def fired():
@@ -26,6 +24,7 @@ def fired():
         yield calls
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("api", ["sync", "asyncio"])
 def test_open_verified_backup_and_restore_work_under_a_role_listener(api, tmp_path):
     switching = listening("begin", lambda connection: connection.exec_driver_sql("SET LOCAL ROLE absent"))
@@ -34,6 +33,7 @@ def test_open_verified_backup_and_restore_work_under_a_role_listener(api, tmp_pa
         storage.restore(tmp_path / "backup", overwrite=True)
 
 
+@pytest.mark.heavy
 def test_restore_of_an_older_schema_fires_no_events(mesh_storage_url, fired, tmp_path):
     with tarfile.open(Path(__file__).parent.parent / "stored/0009/backup.tar.gz") as archive:
         extract(archive, tmp_path)

@@ -72,7 +72,6 @@ ANYTHING = st.recursive(
 )
 
 
-@pytest.mark.extended
 @given(name=st.sampled_from([*Manifest.model_fields, "another"]), value=ANYTHING)
 @example(name="namespace", value="\ud800")  # A lone surrogate can be represented in JSON but not in UTF-8.
 @settings(derandomize=True, deadline=None, max_examples=200)

@@ -18,9 +18,6 @@ from mesh_storage import AlreadyExistsError, InvalidInputError, MeshStorage, Una
 from mesh_storage.backup import client_tools
 from tests.backup.helpers import Saved
 
-pytestmark = pytest.mark.slow
-
-
 IN_THE_WAY: dict[str, Callable[[Path], object]] = {
     "a file": lambda path: path.write_text("precious"),
     "an empty directory": Path.mkdir,
@@ -78,6 +75,7 @@ AS_USER = f"import os; os.seteuid({USER})"
 """Code that switches the process to a non-root user, so that file permissions are enforced."""
 
 
+@pytest.mark.heavy
 def test_backup_and_restore_report_permission_denied(
     mesh_storage_url: str, tmp_path: Path, storage: MeshStorage
 ) -> None:
@@ -96,6 +94,7 @@ def test_backup_and_restore_report_permission_denied(
     assert "Permission denied" in words
 
 
+@pytest.mark.heavy
 def test_backup_succeeds_in_write_only_directory(
     saved_on: Callable[[str], Saved], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +113,7 @@ def test_backup_succeeds_in_write_only_directory(
 LIMIT = "resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, resource.RLIM_INFINITY))"
 
 
+@pytest.mark.heavy
 def test_backup_reports_file_size_limit_and_removes_partial_files(
     mesh_storage_url: str, storage: MeshStorage, tmp_path: Path
 ) -> None:

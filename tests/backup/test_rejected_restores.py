@@ -12,8 +12,6 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup.manifest import Manifest
 from tests.backup.helpers import Saved, contents, definition, downgrade, rewrite, run, server_of
 
-pytestmark = pytest.mark.slow
-
 
 def check_refused(
     server: Server, path: Path, error: type[errors.MeshStorageError], words: str
@@ -112,6 +110,7 @@ def oldest(saved: Saved, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("statement", "name"),
     [
@@ -149,6 +148,7 @@ def test_restore_and_verify_reject_corrupt_or_newer_backup(server: Server, backu
     assert ("could not be verified here" in str(refused.value)) == (what == "a newer schema"), "which is not broken"
 
 
+@pytest.mark.heavy
 def test_restore_rejects_backup_whose_manifest_has_wrong_revision(server: Server, tmp_path: Path) -> None:
     downgrade(server, "0011")
     backup.backup(server, tmp_path / "backup")
@@ -168,6 +168,7 @@ def test_restore_rejects_backup_without_version_table(server: Server, backup_cop
     check_refused(server, backup_copy, errors.InvalidInputError, "lacks the tables mesh_alembic_version")
 
 
+@pytest.mark.heavy
 def test_restore_names_foreign_key_whose_unique_key_is_migrated_away(server: Server, saved: Saved) -> None:
     downgrade(server, "0009")
     run(server, "CREATE TABLE alerts (node text CONSTRAINT by_name REFERENCES nodes (node_name))")

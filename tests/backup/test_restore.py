@@ -18,8 +18,6 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import Progress, archive, verifying
 from tests.backup.helpers import Saved, contents, definition, run
 
-pytestmark = pytest.mark.slow
-
 
 def test_restore_replaces_existing_rows_only_with_overwrite(storage: MeshStorage, server: Server, saved: Saved) -> None:
     before, form = contents(server), definition(server)
@@ -48,6 +46,8 @@ def test_interrupted_restore_leaves_database_unchanged(server: Server, bare: Ser
         assert (contents(target), definition(target)) == before
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("restore")
 def test_killed_restore_leaves_database_unchanged(server: Server, mesh_storage_url: str, saved: Saved) -> None:
     before = contents(server)
     script = """
@@ -117,6 +117,8 @@ ADOPTED = """
 """The schema of the legacy Go service: IDs that use its own domain, and a foreign key to a non-library table."""
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("restore")
 def test_database_adopted_from_legacy_service_survives_backup_and_restore(
     server: Server, bare: Server, tmp_path: Path
 ) -> None:
@@ -157,6 +159,7 @@ SLOWLY = """
 """
 
 
+@pytest.mark.timing
 def test_backup_verify_and_restore_can_outlast_configured_timeouts(
     storage: MeshStorage, server: Server, mesh_storage_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

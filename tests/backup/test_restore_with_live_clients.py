@@ -31,8 +31,6 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage.testing import Databases
 from tests.backup.helpers import Saved, downgrade, run, server_of
 
-pytestmark = pytest.mark.slow
-
 
 def fill(storage: MeshStorage) -> None:
     with storage.begin() as uow:
@@ -135,6 +133,7 @@ def test_leased_and_dead_lettered_deliveries_survive_restore(restored: Restored)
     assert [each.message.id for each in claim(storage)] == ["m-3", "m-2"]
 
 
+@pytest.mark.heavy
 def test_restore_assigns_row_versions_when_backup_predates_versioning(
     mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -165,6 +164,7 @@ def steps(writer: int, turn: int) -> list[Callable[[UnitOfWork], object]]:
     ]
 
 
+@pytest.mark.heavy
 def test_concurrent_transactions_wait_for_restore_and_then_succeed(
     storage: MeshStorage, server: Server, mesh_storage_url: str, tmp_path: Path
 ) -> None:
@@ -209,6 +209,7 @@ def test_concurrent_transactions_wait_for_restore_and_then_succeed(
     assert errors == []
 
 
+@pytest.mark.heavy
 def test_restore_waiting_for_lock_does_not_block_other_transactions(
     storage: MeshStorage, mesh_storage_url: str, saved: Saved
 ) -> None:

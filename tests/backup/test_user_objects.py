@@ -15,8 +15,6 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage.testing import Databases
 from tests.backup.helpers import Saved, contents, definition, downgrade, numbers, run, server_of, texts
 
-pytestmark = pytest.mark.slow
-
 OTHER = f"the 'other' {os.getpid()}"
 """A role name that includes the PID, because other test processes may share the server."""
 
@@ -285,6 +283,7 @@ def test_restore_recreates_dropped_tables_and_preserves_remaining_table_definiti
     assert (definition(server), contents(server)) == (before, saved.contents)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("revision", ["0001", "0005", "0008"])
 def test_restore_across_schema_revisions_preserves_user_defined_objects(
     other: Server, bare: Server, tmp_path: Path, revision: str
@@ -322,6 +321,7 @@ LOST = {
 }
 
 
+@pytest.mark.heavy
 def test_restore_of_older_backup_lists_user_objects_it_would_drop(
     server: Server, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
@@ -337,6 +337,7 @@ def test_restore_of_older_backup_lists_user_objects_it_would_drop(
     assert definition(server) == before
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("former", ["backup", "database", "both"])
 def test_restore_supports_former_version_table_name(server: Server, bare: Server, tmp_path: Path, former: str) -> None:
     rename, back = (
@@ -362,6 +363,7 @@ def test_restore_supports_former_version_table_name(server: Server, bare: Server
     assert contents(bare) == rows
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("adopted", [True, False])
 def test_restore_succeeds_after_downgrade_to_base(server: Server, saved: Saved, *, adopted: bool) -> None:
     if not adopted:

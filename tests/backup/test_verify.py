@@ -15,8 +15,6 @@ from mesh_storage.backup import Progress, verifying
 from mesh_storage.cli import Exit, main
 from tests.backup.helpers import Saved, contents, run, server_of
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def of_debian(saved_on: Callable[[str], Saved]) -> Iterator[Server]:
@@ -117,6 +115,7 @@ def test_backup_that_fails_verification_is_deleted(storage: MeshStorage, tmp_pat
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.timing
 def test_verify_command_ignores_connection_settings(
     saved: Saved, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -128,6 +127,7 @@ def test_verify_command_ignores_connection_settings(
     assert capsys.readouterr().out.startswith("verified: ")
 
 
+@pytest.mark.heavy
 def test_backup_error_names_row_too_large_to_dump(server: Server, tmp_path: Path) -> None:
     """A value can be almost 1 GB, but bytea doubles in size when it is dumped as text."""
     run(

@@ -31,7 +31,7 @@ from benchmarks.harness.report import Report
 from benchmarks.workloads import direct_calls, growth
 from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 ROOT = Path(__file__).parents[2]
 MODULES = [
@@ -61,6 +61,7 @@ def quick_run(tmp_path_factory: pytest.TempPathFactory) -> QuickRun:
     return QuickRun(json.loads((made / "figures.json").read_text()), (made / "it.svg").read_text())
 
 
+@pytest.mark.heavy
 @needs_linux("the benchmark reads /proc")
 def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: QuickRun) -> None:
     workloads = {each.name for module in MODULES if module != growth for each in getattr(module, "WORKLOADS", [])}
@@ -76,6 +77,7 @@ def test_quick_benchmark_run_reports_every_workload_and_measurement(quick_run: Q
     )  # A stream may need no additional memory.
 
 
+@pytest.mark.heavy
 @needs_linux("the benchmark reads /proc")
 def test_growth_benchmark_reports_results_and_writes_svg_chart(quick_run: QuickRun) -> None:
     measured = {(point["workload"], point["rows"]) for point in quick_run.figures["growth"]}
@@ -99,6 +101,7 @@ def page_copy(tmp_path: Path) -> Path:
     return joined
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(not direct_calls.WORKLOADS, reason="psycopg-pool is not installed")
 @needs_linux("the benchmark reads /proc")
 def test_complete_run_fills_every_generated_table_and_chart(quick_run: QuickRun, page_copy: Path) -> None:
@@ -132,6 +135,7 @@ def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: 
             page.main([str(results), "--page", str(page_copy)])
 
 
+@pytest.mark.heavy
 def test_failed_benchmark_does_not_discard_other_results(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     results, saved_before_failure = tmp_path / "results.json", []
 
@@ -169,6 +173,7 @@ def test_latency_proxy_delays_both_directions_and_preserves_order() -> None:
                 assert time.monotonic() - started >= 0.05
 
 
+@pytest.mark.heavy
 def test_benchmark_only_option_selects_workloads(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -187,6 +192,7 @@ def test_scaling_docs_match_recorded_disk_results(tmp_path: Path, capsys: pytest
         assert capsys.readouterr().out in (ROOT / "docs/scaling.md").read_text()
 
 
+@pytest.mark.heavy
 def test_disk_benchmark_reports_all_measurements(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     figures = tmp_path / "figures.json"
     disk.main(["--seconds", "0.2", "--json", str(figures)])

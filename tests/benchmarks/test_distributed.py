@@ -88,7 +88,7 @@ def test_rebalance_fails_for_each_broken_guarantee(fault: dict[str, object]) -> 
 
 
 @needs_citus
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_linux("the benchmark reads /proc")
 def test_scale_out_benchmark_measures_every_server():
     run = scale_out.measure("partitioned", workers=2, nodes=500, seconds=5, tick=0.4)
@@ -97,7 +97,7 @@ def test_scale_out_benchmark_measures_every_server():
 
 
 @needs_citus
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_linux("the benchmark reads /proc")
 def test_fleet_distributes_its_database_on_a_given_coordinator(tmp_path: Path) -> None:
     path = tmp_path / "citus.json"
@@ -109,7 +109,7 @@ def test_fleet_distributes_its_database_on_a_given_coordinator(tmp_path: Path) -
 
 
 @needs_citus
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 @needs_linux("the benchmark reads /proc")
 def test_killed_worker_affects_only_its_own_nodes(capsys: pytest.CaptureFixture[str]) -> None:
@@ -120,7 +120,7 @@ def test_killed_worker_affects_only_its_own_nodes(capsys: pytest.CaptureFixture[
 
 
 @needs_citus
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("path", [[], ["--direct"]], ids=["coordinator", "direct"])
 @needs_linux("the benchmark reads /proc")

@@ -77,7 +77,7 @@ def test_scaling_docs_match_recorded_fleet_results(tmp_path: Path) -> None:
         assert (tmp_path / Path(name).name).read_text() == (ROOT / name).read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_linux("the benchmark reads /proc")
 def test_both_services_deliver_everything_and_leave_the_server_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "fleet.json"
@@ -92,7 +92,7 @@ def test_both_services_deliver_everything_and_leave_the_server_unchanged(tmp_pat
     assert [result.broadcast and result.broadcast.acknowledged for result in results] == [190, 190]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("option", "expected"), [("--soak", "restarted the server"), ("--overload=3", "recovered")])
 @needs_linux("the benchmark reads /proc")
@@ -103,7 +103,7 @@ def test_disturbed_run_loses_nothing(option: str, expected: str, capsys: pytest.
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 @needs_linux("the benchmark reads /proc")
 @pytest.mark.parametrize("options", [[], ["--websockets"]], ids=["long polls", "websockets"])
@@ -116,7 +116,7 @@ def test_http_fleet_survives_restarts_of_all_processes(options, capsys):
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_history_run_delivers_the_backlog_and_updates_the_page(tmp_path: Path) -> None:
     path = tmp_path / "history.json"
     history.main(["--nodes", "100", "--seconds", "4", "--json", str(path)])

@@ -1,6 +1,6 @@
 """Count a small fleet's statements in the server's log, so that a feature cannot silently end batching or sharing.
 
-The shared poll runs on a timer, so each limit grows with the elapsed time. A busy machine only loosens the limits.
+The shared poll normally runs on a timer. Here, the test starts each poll, so the limits are the same on any machine.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import re
-import time
 from collections.abc import Awaitable, Iterator
 from pathlib import Path
 
@@ -18,11 +17,11 @@ import pytest
 from benchmarks.fleet.features import FeatureService, prepare_database
 from benchmarks.fleet.plan import FEATURES, Plan, format_node_id
 from benchmarks.fleet.server import BundledServer, create_database, start_server
+from mesh_storage.aio._direct import delivery_poller
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
-POLL_STATEMENTS_PER_SECOND = 50
-"""Ten shared polls, each of which may need a transaction."""
+POLLS = 4
 BATCHED = 0.25
 UNBATCHED = {("timer",): 4, ("tenants",): 6}
 """Statements per call. The three calls of a command take 8 under the timer, and 13 with tenants."""
@@ -35,37 +34,56 @@ def server() -> Iterator[BundledServer]:
 
 
 async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
-    """Return each phase's statements per node, beyond the allowance for the shared poll."""
+    """Return each phase's statements per node."""
     nodes = [format_node_id(number) for number in range(plan.online)]
+    turns = asyncio.Semaphore(0)
+    is_between_polls = asyncio.Event()
+    wait_for_timer = delivery_poller._wait_for_next_poll
+
+    async def wait_for_turn(previous_start: float) -> float:
+        is_between_polls.set()
+        await turns.acquire()
+        return await wait_for_timer(previous_start)
 
     async def count(phase: Awaitable[object]) -> float:
-        begun = time.monotonic()
         with log.open() as lines:
             lines.seek(0, 2)
             await phase
             statements = len(re.findall(r"LOG:  (?:statement:|execute )", lines.read()))
         assert statements, "the server must log the statements"
-        return (statements - POLL_STATEMENTS_PER_SECOND * (time.monotonic() - begun)) / len(nodes)
+        return statements / len(nodes)
 
-    async def wait_on_active_server() -> None:
-        for _ in range(3):  # Polls may skip their query while nothing commits.
-            await service.record_heartbeat(nodes[0], 0)
-            await service.claim(format_node_id(plan.nodes), 0.3)
+    async def poll_active_server() -> None:
+        await is_between_polls.wait()
+        for _ in range(POLLS):
+            await service.record_heartbeat(nodes[0], 0)  # Polls may skip their query while nothing commits.
+            is_between_polls.clear()
+            turns.release()
+            await is_between_polls.wait()
 
     async def receive(node: str) -> None:
         (delivery,) = await service.claim(node, 150)
         await service.acknowledge(node, delivery)
 
+    async def deliver() -> None:
+        await asyncio.gather(*(service.send(node, node, b"") for node in nodes))
+        for _ in range(POLLS):
+            turns.release()
+        await receivers
+
+    delivery_poller._wait_for_next_poll = wait_for_turn  # This process runs only one fleet.
     async with FeatureService.open(url, plan) as service:
         receivers = asyncio.gather(*map(receive, nodes))
         # These calls queue behind the first claims, and open the pool's connections.
         await asyncio.gather(*(service.record_heartbeat(node, 0) for node in nodes))
-        await service.claim(format_node_id(plan.nodes), 0.1)
-        return {
-            "waiting": await count(wait_on_active_server()),
+        await poll_active_server()
+        counts = {
+            "waiting": await count(poll_active_server()),
             "heartbeat": await count(asyncio.gather(*(service.record_heartbeat(node, 1) for node in nodes))),
-            "command": await count(asyncio.gather(receivers, *(service.send(node, node, b"") for node in nodes))),
+            "command": await count(deliver()),
         }
+        turns.release()  # Let the poller notice that nobody waits.
+    return counts
 
 
 def count_statements(url: str, plan: Plan, log: Path) -> dict[str, float]:

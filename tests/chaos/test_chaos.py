@@ -29,7 +29,7 @@ from tests.chaos.worker import CONNECT_TIMEOUT_S, LOCK_TIMEOUT_S, POOL_TIMEOUT_S
 from tests.support.postgres_servers import Cluster
 from tests.support.processes import eventually, sockets
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
 WORKERS = {

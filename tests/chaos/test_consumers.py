@@ -26,7 +26,7 @@ from tests.chaos.history import Record
 from tests.support.postgres_servers import Cluster
 from tests.support.processes import ROOT, eventually, status
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 MESSAGES = int(os.environ.get("CONSUME_MESSAGES") or 4_000)
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 30)

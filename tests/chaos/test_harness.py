@@ -27,7 +27,7 @@ def test_failure_is_logged_with_traceback_and_seed(
     assert str(failures.PATH) in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_disturber_waits_for_recovery_when_killed_backend_exits_late(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

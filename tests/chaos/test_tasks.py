@@ -12,7 +12,7 @@ from tests.chaos.task_runner import INTERVAL_S
 from tests.chaos.test_consumers import ENDS, LEASE_S, Workers
 from tests.support.processes import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 15)
 

@@ -122,14 +122,12 @@ def test_wide_characters_wrap_without_loss(call, mesh_storage, monkeypatch):
     assert shown.count("東") == 100
 
 
-@pytest.mark.slow
 def test_backlog_lists_ordering_keys_behind_a_dead_letter(call, mesh_storage):
     mesh_storage.messages.send(message(1), receivers=["worker"], key="firmware")
     mesh_storage.messages.bury(mesh_storage.messages.claim("worker"), "failed")
     assert "behind a failed delivery: firmware" in call("queue", "backlog", "worker")[1]
 
 
-@pytest.mark.slow
 def test_health_describes_each_replica(call, mesh_storage, monkeypatch):
     replicas = (
         Mock(address="a", connected=True, lag_bytes=8, lag=timedelta(seconds=2), error=None),
@@ -147,7 +145,6 @@ def test_health_describes_each_replica(call, mesh_storage, monkeypatch):
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["export", "nodes list"])
 @pytest.mark.parametrize(("number", "expected"), [(errno.ENOSPC, Exit.FAILED), (errno.EPIPE, Exit.OK)])
 def test_stdout_error_fails_the_command_unless_the_reader_left(call, tmp_path, command, number, expected):
@@ -159,13 +156,11 @@ def test_stdout_error_fails_the_command_unless_the_reader_left(call, tmp_path, c
     assert (status, "no room" in error) == (expected, expected == Exit.FAILED)
 
 
-@pytest.mark.slow
 def test_import_preview_shows_missing_value_as_null(call, tmp_path):
     (tmp_path / "a.csv").write_text("name,ip_address,region_id\nc,10.0.0.3,new\n")
     assert "region_id NULL -> 'new'" in call("import", tmp_path / "a.csv", "--dry-run")[1]
 
 
-@pytest.mark.slow
 def test_empty_mesh_gets_join_key_and_is_deleted_without_confirmation(call, monkeypatch):
     call("meshes", "add", "lab")
     monkeypatch.setattr(sys, "stdin", io.StringIO("hush-hush\n"))
@@ -173,7 +168,6 @@ def test_empty_mesh_gets_join_key_and_is_deleted_without_confirmation(call, monk
     assert call("meshes", "delete", "lab", "--json")[1] == {"deleted": "lab", "nodes": 0, "routes": 0}
 
 
-@pytest.mark.slow
 def test_node_listing_continues_after_the_first_page(call, mesh_storage):
     names = [f"n{number:03}" for number in range(1000)]
     mesh_storage.nodes.add_many([Node(name=name, ip_address="10.0.0.4") for name in names])

@@ -123,7 +123,6 @@ def test_failed_conversion_of_returned_value_reports_possible_commit(url: str, r
     assert raw.execute("SELECT count(*) FROM readings").fetchone() == (2,)
 
 
-@pytest.mark.slow
 def test_reads_by_decimal_key_accept_integers(url: str, raw) -> None:
     raw.execute("INSERT INTO channels VALUES (1.00), (2.40)")
     with opened(url) as storage:

@@ -60,7 +60,7 @@ def test_direct_write_is_committed_when_it_returns_even_inside_a_unit_of_work(st
     assert raw.execute("SELECT key, value FROM mesh_state").fetchall() == [("direct", b"1")]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.one_server
 @without_pooler
 def test_every_repository_method_has_the_same_effect_as_in_a_unit_of_work(storage: MeshStorage, raw) -> None:

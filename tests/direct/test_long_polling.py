@@ -21,6 +21,7 @@ mesh_storage_url = reusable_database.mesh_storage_url
 storage = both_apis.storage
 
 
+@pytest.mark.timing
 def test_long_poll_returns_a_due_delivery_immediately_and_an_empty_list_after_the_wait(storage: MeshStorage) -> None:
     storage.messages.send(message(1))
     assert [(each.message.id, each.attempts) for each in storage.messages.claim("b", wait=600)] == [("m-1", 1)]
@@ -34,6 +35,7 @@ def test_long_poll_receives_delayed_deliveries_and_expired_leases(storage: MeshS
     assert [storage.messages.claim(iter("ab"), wait=600, lease=0.2)[0].attempts for _ in range(2)] == [1, 2]
 
 
+@pytest.mark.timing
 def test_waiting_callers_hold_no_connection_and_share_one_query(open_storage, mesh_storage_url: str) -> None:
     with (
         open_storage(mesh_storage_url, pool_size=1) as storage,
@@ -73,7 +75,7 @@ def test_repeated_long_poll_sends_no_claim_until_a_delivery_is_due(storage: Mesh
         assert len(future.result(30)) == 1
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_wait_is_not_limited_by_the_timeout_of_a_view(storage: MeshStorage) -> None:
     storage.messages.send(message(1), delay=1.2)
     assert len(storage.with_options(timeout=1).messages.claim("b", wait=600)) == 1
@@ -128,7 +130,6 @@ def test_long_poll_rejects_invalid_arguments_before_it_waits(storage: MeshStorag
         uow.messages.claim("b", wait=1)
 
 
-@pytest.mark.slow
 @pytest.mark.one_server
 def test_long_poll_outlives_another_whose_receiver_has_the_same_checksum(storage: MeshStorage) -> None:
     names = ("gw-36", "gw-1400")

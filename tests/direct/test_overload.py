@@ -46,7 +46,7 @@ def run(url, body, **settings):
     asyncio.run(main())
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
     async def body(storage):
         async with occupied_async(storage):
@@ -56,8 +56,8 @@ def test_pool_timeout_applies_to_each_queued_call(mesh_storage_url):
     run(mesh_storage_url, body, pool_size=1, pool_timeout=0.2)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("within", [None, 60])
-@pytest.mark.extended
 def test_long_backlog_rejects_new_calls_and_cancelled_calls_leave_it(mesh_storage_url, within):
     async def body(storage):
         messages = storage.with_options(within=within).messages
@@ -93,7 +93,6 @@ def test_abandoned_batch_is_cancelled(mesh_storage_url, raw):
         assert raw.execute(SLEEPING).fetchall() == []
 
 
-@pytest.mark.extended
 def test_stalled_batches_do_not_block_later_calls(open_storage, mesh_storage_url, raw):
     with trigger(raw, STALL, ON_PUT), open_storage(mesh_storage_url) as storage, ThreadPoolExecutor(2) as threads:
         for number in (1, 2):
@@ -132,8 +131,8 @@ def test_long_poll_outlasts_the_timeout_of_its_view_while_the_pool_is_busy(open_
         assert storage.with_options(timeout=0.05).messages.claim("b", wait=0.3) == []
 
 
+@pytest.mark.timing
 @without_pooler
-@pytest.mark.extended
 def test_within_keeps_retrying_through_an_outage(open_storage, mesh_storage_url, tmp_path, caplog):
     caplog.set_level("INFO", "mesh_storage")
     with (
@@ -177,14 +176,14 @@ def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_sto
         assert (raised.value.committed, raw.execute("SELECT last_value FROM calls").fetchone()) == ("unknown", (3,))
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_within_retries_a_write_that_timed_out_in_its_batch(open_storage, mesh_storage_url, raw):
     body = "IF nextval('calls') = 1 THEN PERFORM pg_sleep(60); END IF; RETURN NEW;"
     with trigger(raw, body, ON_PUT), open_storage(mesh_storage_url) as storage:
         assert storage.with_options(within=30, timeout=1).state.put("a", b"").key == "a"
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_cancelled_write_that_the_network_delays_keeps_its_key(mesh_storage_url, tmp_path):
     async def body(storage):
         await storage.state.put("k", b"")
@@ -210,7 +209,6 @@ def test_repeated_slow_calls_are_summarized_and_named(mesh_storage_url, caplog):
 
 @pytest.mark.skipif(gc.get_threshold()[2] != 10, reason="this Python has an incremental garbage collector")
 @pytest.mark.parametrize(("own", "expected"), [(10, 100_000), (11, 11)], ids=["default", "set by the application"])
-@pytest.mark.extended
 def test_full_collections_are_rarer_only_while_many_calls_wait(mesh_storage_url, own, expected, monkeypatch):
     async def body(storage):
         polls = [asyncio.create_task(storage.messages.claim(str(number), wait=60)) for number in range(1002)]
@@ -256,7 +254,6 @@ def test_postponed_collection_becomes_due(monkeypatch, blocks, seconds):
         pacer.note_waiting("owner", 0)
 
 
-@pytest.mark.slow
 def test_backlog_of_one_key_rejects_new_calls(mesh_storage_url, monkeypatch):
     monkeypatch.setattr("mesh_storage.sync._direct.batcher.is_overload", lambda calls, _: calls > 2)
     with opened(mesh_storage_url) as storage:
@@ -265,7 +262,6 @@ def test_backlog_of_one_key_rejects_new_calls(mesh_storage_url, monkeypatch):
         assert storage.state.get("k").value == b"2"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("lock_timeout", "timeout"), [(0.05, None), (20, 0.3)])
 def test_write_that_may_not_wait_in_the_server_still_times_out(mesh_storage_url, lock_timeout, timeout):
     with opened(mesh_storage_url, lock_timeout=lock_timeout) as storage:

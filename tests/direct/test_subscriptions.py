@@ -29,7 +29,7 @@ def test_subscription_claims_only_what_the_caller_asks_for(storage):
     assert [delivery.attempts for delivery in storage.messages.claim("b", limit=9)] == [1, 1]
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_subscriber_with_rare_deliveries_sends_no_empty_claim_and_misses_none(storage):
     deliveries = storage.messages.subscribe("b")
     storage.messages.send_many(map(message, range(2)), delay=2)
@@ -72,8 +72,8 @@ def test_subscription_raises_a_permanent_error(storage, raw):
     assert isinstance(future.exception(), MeshStorageError)
 
 
+@pytest.mark.timing
 @without_pooler
-@pytest.mark.extended
 @pytest.mark.one_server
 def test_subscription_waits_through_an_outage_of_several_polls(open_storage, mesh_storage_url, tmp_path, monkeypatch):
     pauses = []
@@ -96,7 +96,6 @@ def test_subscription_waits_through_an_outage_of_several_polls(open_storage, mes
     assert pauses[0] < pauses[2]
 
 
-@pytest.mark.extended
 def test_subscriptions_log_an_outage_once(open_storage, mesh_storage_url, tmp_path, caplog):
     def list_levels():
         return [record.levelname for record in caplog.records if getattr(record, "event", "") == "long_poll"]

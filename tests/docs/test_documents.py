@@ -125,7 +125,6 @@ def collect_programs() -> list[list[Block]]:
     return programs
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using `httpx` with `starlette.testclient` is deprecated")
 @pytest.mark.parametrize("program", collect_programs(), ids=lambda program: str(program[0]))
 def test_documented_python_examples_run(
@@ -137,7 +136,11 @@ def test_documented_python_examples_run(
     for block in program:
         code += "\n" * (block.line - code.count("\n"))  # Make tracebacks show the document's line numbers.
         code += f"{block.text}print({END_OF_BLOCK!r})\n"
-    if CHANGES_PROCESS.search(code):
+    if "@pytest.fixture" in code and "def test_" in code:
+        (tmp_path / "test_example.py").write_text(code)
+        status, said = run("python", "-m", "pytest", "--capture=no", cwd=tmp_path)
+        assert status == 0, said
+    elif CHANGES_PROCESS.search(code):
         status, said = run("python", "-u", "-c", code, cwd=tmp_path)
         assert status == 0, said
     else:
@@ -175,7 +178,8 @@ print(ask("/nodes").status_code)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.guarantee("manual")
 def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESH_STORAGE_URL", raising=False)
     deploy, *steps, monitor, web = [block for block in RUNNABLE if block.document == "guide.md"]
@@ -193,7 +197,8 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
     assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.guarantee("manual")
 @pytest.mark.skipif(not shutil.which("curl"), reason="the example needs curl")
 def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None:
     service, start, device, calls, _ = [block for block in RUNNABLE if block.document == "long-polling.md"]
@@ -220,7 +225,8 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
             server.terminate()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.guarantee("manual")
 @pytest.mark.parametrize("block", [each for each in running("console") if not MEASURES.match(each.text)], ids=str)
 def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, tmp_path: Path) -> None:
     if "\njq " in block.text and not shutil.which("jq"):
@@ -283,7 +289,7 @@ STALE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> None:
     docs = shutil.copytree(DOCS, tmp_path / "docs")
     for document, (current, stale) in STALE.items():

@@ -18,8 +18,6 @@ from mesh_storage.models import Base
 from mesh_storage.sync import repositories
 from tests.docs.conftest import DOCS, ROOT, run
 
-pytestmark = pytest.mark.slow
-
 MANIFEST_INTERNALS = {"model_config", "ours", "tool_major", "verify_files", "write"}
 INTERNAL_FUNCTIONS = {"check_jobs", "checked_report", "ensure", "upgrade_server"}
 """These functions stay exported for programs written against earlier releases, but are not documented."""
@@ -61,6 +59,7 @@ def test_api_reference_covers_every_public_name_and_method(package: ModuleType) 
             assert {each for each in members if each not in sections[name]} <= internal, name
 
 
+@pytest.mark.heavy
 def test_api_reference_examples_run(redis_url: str, tmp_path: Path) -> None:
     status, said = run("python", ROOT / "examples/calls.py", cwd=tmp_path, REDIS_URL=redis_url)
     assert status == 0, said
@@ -77,6 +76,7 @@ def test_docs_site_renders_all_fenced_code_blocks(site: Path) -> None:
     assert [page.name for page in site.rglob("*.html") if "```" in page.read_text()] == []
 
 
+@pytest.mark.heavy
 def test_strict_docs_build_fails_on_broken_links_and_unlisted_pages(tmp_path: Path) -> None:
     project = tmp_path / "project"
     project.mkdir()

@@ -79,12 +79,12 @@ def run(program: str, url: str) -> str:
     return done.stdout.strip()
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_default_sentry_integration_traces_sync_and_async_statements(mesh_storage_url: str) -> None:
     assert run(SENTRY, mesh_storage_url) == str(["INSERT", "INSERT", "SELECT"])
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_opentelemetry_sqlalchemy_instrumentation_traces_sync_and_async_statements(mesh_storage_url: str) -> None:
     assert run(OPENTELEMETRY, mesh_storage_url) == str([("INSERT", "UNSET"), ("INSERT", "ERROR"), ("SELECT", "UNSET")])
 
@@ -95,8 +95,8 @@ def columns_of(model: type) -> dict[str, list[str]]:
     return {"column_list": names, "column_details_list": names}
 
 
+@pytest.mark.heavy
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.extended
 def test_sqladmin_lists_shows_and_edits_library_models(mesh_storage: MeshStorage, mesh_storage_url: str) -> None:
     from sqladmin import Admin, ModelView
     from starlette.testclient import TestClient  # This import emits a warning.
@@ -147,7 +147,7 @@ def test_marshmallow_and_column_attrs_serialization_omit_join_key_hash(mesh_stor
         assert "scrypt" not in str(shown)
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @pytest.mark.filterwarnings("ignore")
 def test_pandas_read_sql_sees_uncommitted_rows_through_session_connection(mesh_storage: MeshStorage) -> None:
     import pandas as pd

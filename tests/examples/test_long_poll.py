@@ -11,7 +11,8 @@ from tests.examples.documented_services import COMMANDS, OPERATOR, enroll, save_
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
+
 
 POLLING = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND query ~ 'pg_snapshot_[x]max'"
 
@@ -29,6 +30,7 @@ def service(relay, tmp_path):
         yield service
 
 
+@pytest.mark.guarantee("manual")
 def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
     _, client = service
     _, revoked = enroll(client, "gw-1")
@@ -79,6 +81,7 @@ def test_signal_ends_a_waiting_poll_with_an_empty_response(command, number, tmp_
             process.wait(20)
 
 
+@pytest.mark.guarantee("manual")
 def test_gunicorn_replaces_a_used_up_worker_despite_a_waiting_poll(tmp_path, mesh_storage_url, raw):
     save_programs(tmp_path)
     (command,) = [command.replace("100000", "2") for command in COMMANDS if "--max-requests" in command]

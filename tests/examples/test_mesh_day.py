@@ -23,8 +23,6 @@ import pytest
 from mesh_storage.schema import head
 from tests.examples.conftest import EXAMPLES, Day, rows, run, write_network
 
-pytestmark = pytest.mark.slow
-
 SVG = "{http://www.w3.org/2000/svg}"
 Place = tuple[float, float]
 ABILENE = pytest.mark.parametrize("day", ["abilene"], indirect=True)
@@ -61,6 +59,7 @@ def check(day: Day) -> None:
             assert now == f"{route['latency_ms']:.1f} ms {way}"
 
 
+@pytest.mark.heavy
 def test_async_and_sync_mesh_day_examples_run_consecutively_on_one_database(url: str) -> None:
     check(Day(url, program="mesh_day_async.py"))
     with psycopg.connect(url) as connection:  # Simulate external changes to the rows that the next run reuses.
@@ -73,6 +72,7 @@ def test_async_and_sync_mesh_day_examples_run_consecutively_on_one_database(url:
     assert rows(url, "SELECT count(*), count(mesh_id) FROM nodes") == [(11, 11)]
 
 
+@pytest.mark.heavy
 @ABILENE
 def test_async_mesh_day_produces_same_report_and_picture_as_sync(day: Day, url: str) -> None:
     other = Day(url, program="mesh_day_async.py")
@@ -100,6 +100,7 @@ def test_mesh_day_routing_table_contains_shortest_paths(day: Day) -> None:
         assert graph[a][route["next_hop"]]["weight"] + best[route["next_hop"]][b] == pytest.approx(best[a][b], abs=0.01)
 
 
+@pytest.mark.heavy
 def test_mesh_day_handles_missing_coordinates_duplicate_names_and_parallel_links(url: str, tmp_path: Path) -> None:
     places = [("A", 0.0, 0.0), ("A", 0.0, 10.0), ("Ünlü ' %", 0.0, 20.0), ("Nowhere", None, None), (None, None, None)]
     links = [(0, 1), (1, 0), (0, 1), (1, 2), (2, 2), (2, 3), (0, 2)]
@@ -116,6 +117,7 @@ def test_mesh_day_handles_missing_coordinates_duplicate_names_and_parallel_links
     assert not [key for key in day.table if "4" in key], "nobody reaches the city without links"
 
 
+@pytest.mark.heavy
 def test_mesh_day_handles_network_without_links(url: str, tmp_path: Path) -> None:
     day = Day(url, write_network(tmp_path / "still.graphml", [(None, None, None)] * 2, []))
     check(day)
@@ -124,6 +126,7 @@ def test_mesh_day_handles_network_without_links(url: str, tmp_path: Path) -> Non
     assert "failed:" not in day.report
 
 
+@pytest.mark.heavy
 def test_mesh_day_reports_no_route_changes_when_unused_link_fails(url: str, tmp_path: Path) -> None:
     # The cities are in a line. After rounding, the direct link from A to C is slightly slower than the route through B.
     places = [("A", 0.0, 0.0), ("B", 0.0, 1.0006), ("C", 0.0, 2.0012)]
@@ -132,6 +135,7 @@ def test_mesh_day_reports_no_route_changes_when_unused_link_fails(url: str, tmp_
     assert "\nThe link between A and C failed:\n  0 of the 6 best routes changed\n\n" in day.report
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("content", "words"),
     [("", "no element found"), ("<graphml/>", ""), ('<graphml xmlns="http://graphml.graphdrawing.org/xmlns"/>', "")],
@@ -146,12 +150,14 @@ def test_mesh_day_rejects_invalid_graphml_file_with_one_line_error(tmp_path: Pat
     assert words in last
 
 
+@pytest.mark.heavy
 def test_mesh_day_escapes_non_ascii_names_on_ascii_terminal(url: str, tmp_path: Path) -> None:
     network = write_network(tmp_path / "odd.graphml", [("Ünlü", 0.0, 0.0), ("B", 0.0, 10.0)], [(0, 1)])
     report = run(EXAMPLES / "mesh_day.py", network, MESH_STORAGE_URL=url, PYTHONIOENCODING="ascii")
     assert "The link between B and \\xdcnl\\xfc failed" in report
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("program", ["mesh_day.py", "mesh_day_async.py"])
 def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(
     mesh_storage_url: str, tmp_path: Path, program: str
@@ -175,6 +181,7 @@ def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(
     assert not re.search(rb"[\r\x1b]", early + late)
 
 
+@pytest.mark.heavy
 def test_mesh_day_reports_failed_step_when_database_is_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +192,7 @@ def test_mesh_day_reports_failed_step_when_database_is_unreachable(
     assert "UnavailableError" in ran.stderr
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("program", "writable"), [("mesh_day.py", True), ("mesh_day_async.py", False)])
 def test_mesh_day_writes_picture_to_build_or_temp_directory_by_default(
     tmp_path: Path, program: str, writable: bool

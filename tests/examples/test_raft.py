@@ -31,7 +31,7 @@ def raft(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         del sys.modules[name]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_raft_example_issues_unique_ticket_numbers_while_servers_are_killed() -> None:
     ran = subprocess.run(
         [sys.executable, "-m", "raft.play", "15"],
@@ -65,6 +65,7 @@ def test_raft_example_checker_detects_duplicate_missing_or_misordered_tickets(
     assert checks.wrong_tickets([checks.Ticket(*each) for each in tickets]) == ([complaint] if complaint else [])
 
 
+@pytest.mark.timing
 def test_raft_example_discards_truncated_rpc_messages(raft: Any, caplog: pytest.LogCaptureFixture) -> None:
     async def answer_half(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readline()

@@ -74,7 +74,7 @@ def tick(servers: list[Any], until: Callable[[], bool], seconds: float = 40) -> 
             each.doTick(0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_pysyncobj_cluster_recovers_state_after_full_restart(journals: Any) -> None:
     del journals
 

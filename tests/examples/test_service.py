@@ -30,8 +30,6 @@ from tests.support.postgres_servers import unused_port
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
 
-pytestmark = pytest.mark.slow
-
 KEY = "the join key"
 NOTHING = {"due": 0, "leased": 0, "delayed": 0, "waiting": 0, "dead": 0, "oldest_due_s": None}
 IMPATIENT = """
@@ -189,6 +187,7 @@ def test_example_service_keeps_same_named_nodes_of_two_meshes_apart(service: Ser
     assert rows(service.database, stored) == [("north", north, "10.0.0.1"), ("south", south, "10.0.0.2")]
 
 
+@pytest.mark.heavy
 def test_example_dashboard_selects_each_of_two_same_named_nodes(service: Service) -> None:
     nodes = service.join("north", "alpha") + service.join("south", "alpha")
     with browsing(service.url, width=390, touch=True) as browser:
@@ -213,6 +212,7 @@ def test_example_service_rejects_invalid_requests_with_correct_http_status(servi
     service.send("PUT", "/links", {"source": a, "target": b, "latency_ms": "1e400"}, 422)
 
 
+@pytest.mark.heavy
 def test_example_service_fails_only_the_malformed_heartbeat_among_concurrent_requests(service: Service) -> None:
     nodes = service.join("north", *(f"n{number}" for number in range(12)))
     heartbeats: list[tuple[str, dict[str, Any]]] = [(node, {"from": node}) for node in nodes[1:]]
@@ -233,6 +233,7 @@ def test_example_service_fails_only_the_malformed_heartbeat_among_concurrent_req
     assert service.sees(lambda mesh: {alert["node"] for alert in mesh["alerts"]} == set(nodes[1:]))
 
 
+@pytest.mark.heavy
 def test_example_service_delivers_command_to_long_poll_in_another_process(service: Service, start: Start) -> None:
     other = start(database=service.database)
     a, b = service.join("north", "a", "b")
@@ -252,6 +253,7 @@ def test_example_service_delivers_command_to_long_poll_in_another_process(servic
     service.send("POST", "/nodes/service.messages/commands/claim", None, 404)  # The workers' queue is not a node.
 
 
+@pytest.mark.heavy
 def test_example_service_shuts_down_without_waiting_for_long_poll(start: Start) -> None:
     service = start()
     (node,) = service.join("north", "a")
@@ -263,6 +265,7 @@ def test_example_service_shuts_down_without_waiting_for_long_poll(start: Start) 
         assert service.process.wait(15) == -signal.SIGTERM
 
 
+@pytest.mark.heavy
 def test_example_service_delivers_messages_once_in_order_across_processes(service: Service, start: Start) -> None:
     services = service, start(database=service.database)
     a, b, c = service.join("north", "a", "b", "c")
@@ -284,6 +287,7 @@ def test_example_service_delivers_messages_once_in_order_across_processes(servic
     assert rows(service.database, "SELECT DISTINCT content FROM mesh_messages") == [("grüße".encode(),)]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
 def test_example_service_neither_loses_nor_duplicates_messages_when_terminated(
     service: Service, start: Start, signum: signal.Signals
@@ -312,6 +316,7 @@ def test_example_service_neither_loses_nor_duplicates_messages_when_terminated(
     assert sorted(service.arrived()) == [f"m{number}" for number in range(6)]
 
 
+@pytest.mark.heavy
 def test_example_service_dead_letters_unroutable_message_and_redrives_it(service: Service) -> None:
     a, b, c = service.join("north", "a", "b", "c")
     service.link(a, c, 1)
@@ -337,6 +342,7 @@ def test_example_service_dead_letters_unroutable_message_and_redrives_it(service
     assert service.arrived() == ["m3", "m1", "m2"]
 
 
+@pytest.mark.heavy
 def test_example_service_recomputes_routes_when_links_change(service: Service) -> None:
     a, b, c, far = service.join("north", "a", "b", "c", "far")
     # Another program could store such a latency.
@@ -356,6 +362,7 @@ def test_example_service_recomputes_routes_when_links_change(service: Service) -
     assert service.http.get(f"/paths/{a}/{c}").status_code == 404
 
 
+@pytest.mark.heavy
 def test_example_service_alerts_on_missed_heartbeats_using_configured_threshold(service: Service) -> None:
     (node,) = service.join("north", "a")
     service.send("PUT", "/config/silent_after_s", 3600)
@@ -372,6 +379,7 @@ def test_example_service_alerts_on_missed_heartbeats_using_configured_threshold(
         assert eventually(lambda: service.send("PUT", f"/nodes/{node}/state", {}) or not service.overview()["alerts"])
 
 
+@pytest.mark.heavy
 def test_example_service_elects_new_leader_after_leader_is_killed(start: Start) -> None:
     first = start()
     assert first.sees(lambda mesh: mesh["leader"])
@@ -385,6 +393,7 @@ def test_example_service_elects_new_leader_after_leader_is_killed(start: Start) 
     assert second.overview()["leader"] != leader
 
 
+@pytest.mark.heavy
 def test_example_service_regains_lost_lease_while_routes_are_unchanged(service: Service) -> None:
     a, b = service.join("north", "a", "b")
     service.link(a, b, 1)
@@ -394,6 +403,7 @@ def test_example_service_regains_lost_lease_while_routes_are_unchanged(service: 
     assert service.sees(lambda mesh: mesh["leader"])
 
 
+@pytest.mark.heavy
 def test_example_service_deletes_messages_after_seven_days(start: Start, mesh_storage_url: str) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         for days in (6, 8):
@@ -403,6 +413,7 @@ def test_example_service_deletes_messages_after_seven_days(start: Start, mesh_st
     assert eventually(lambda: rows(mesh_storage_url, "SELECT id FROM mesh_messages") == [("6 days",)])
 
 
+@pytest.mark.heavy
 def test_example_service_releases_lease_and_connections_on_shutdown(start: Start, mesh_storage_url: str) -> None:
     service = start()
     assert service.sees(lambda mesh: mesh["leader"])
@@ -417,6 +428,7 @@ def test_example_service_releases_lease_and_connections_on_shutdown(start: Start
     assert eventually(lambda: not rows(mesh_storage_url, left))
 
 
+@pytest.mark.heavy
 def test_example_service_recovers_from_database_outage(start: Start, mesh_storage_url: str, tmp_path: Path) -> None:
     with relayed(mesh_storage_url, tmp_path) as relay:
         service = start(database=relay.url)
@@ -437,6 +449,7 @@ def test_example_service_recovers_from_database_outage(start: Start, mesh_storag
         assert service.end() == -signal.SIGTERM  # This is uvicorn's exit status after the application has shut down.
 
 
+@pytest.mark.heavy
 def test_example_service_exits_when_background_task_fails_permanently(
     start: Start, mesh_storage_url: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -450,6 +463,7 @@ def test_example_service_exits_when_background_task_fails_permanently(
     assert "Application shutdown complete" in said
 
 
+@pytest.mark.heavy
 def test_example_service_downgrade_leaves_library_schema_intact(start: Start, mesh_storage_url: str) -> None:
     start().end()
     for command in ("check", "downgrade base"):
@@ -464,6 +478,7 @@ def test_example_service_downgrade_leaves_library_schema_intact(start: Start, me
         assert storage.health().ok
 
 
+@pytest.mark.heavy
 def test_example_service_paginates_node_search_and_message_history(service: Service) -> None:
     nodes = service.join("north", *(f"50%-{number:02}" for number in range(10)), "501")
     first = service.http.get("/nodes", params={"name": "50%"}).json()
@@ -477,6 +492,7 @@ def test_example_service_paginates_node_search_and_message_history(service: Serv
     assert [message["id"] for message in first["messages"] + rest["messages"]] == [f"m{n}" for n in reversed(range(10))]
 
 
+@pytest.mark.heavy
 def test_example_dashboard_shows_backlog_and_dead_lettered_messages(start: Start) -> None:
     service = start(program=("-c", IMPATIENT))
     a, b = service.join("north", "alpha", "beta")
@@ -491,6 +507,7 @@ def test_example_dashboard_shows_backlog_and_dead_lettered_messages(start: Start
     assert re.search(r'<button id="redrive">', page), "it is not hidden"
 
 
+@pytest.mark.heavy
 def test_example_dashboard_is_usable_on_phone_screen(service: Service) -> None:
     cities = "Atlanta,Chicago,Denver,Houston,Indianapolis,Kansas City,Los Angeles,New York,Sunnyvale,Washington DC"
     names = [*cities.split(","), "<img src=x> & a name that is far too long for a small phone"]
@@ -528,6 +545,7 @@ def test_example_dashboard_is_usable_on_phone_screen(service: Service) -> None:
         assert browser.sees(f"{chosen} === 'Denver' && document.activeElement.matches('#routes button')")
 
 
+@pytest.mark.heavy
 def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd, tmp_path) -> None:
     recover = tmp_path / "recover"
     service = start("--play", program=("-c", ONE_OUTAGE + IMPATIENT), RECOVER=str(recover))
@@ -549,6 +567,7 @@ def test_example_dashboard_shows_simulated_mesh_in_play_mode(start: Start, capfd
     assert re.search(r'class="node (up|silent) "', page)
 
 
+@pytest.mark.heavy
 def test_service_runs_as_a_module_from_the_repository_root() -> None:
     command = [sys.executable, "-m", "examples.service", "--help"]
     assert "--play" in subprocess.check_output(command, cwd=EXAMPLES.parent, text=True)

@@ -21,7 +21,6 @@ from tests.support.tcp_proxy import relayed
 
 websockets = pytest.importorskip("websockets")
 connect = pytest.importorskip("websockets.sync.client").connect
-pytestmark = pytest.mark.slow
 
 UVICORN, GRANIAN = sorted((command for command in COMMANDS if " push" in command), reverse=True)
 on_both_servers = pytest.mark.parametrize("command", [UVICORN, GRANIAN], ids=["uvicorn", "granian"])
@@ -61,6 +60,8 @@ def send_command(client, path, text="reboot"):
     return client.post(f"{path}/commands", content=text, headers=OPERATOR).text
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("manual")
 def test_walkthrough_prints_the_documented_output(start, tmp_path):
     _, client = start()
     first, *_, calls, _ = [block for block in BLOCKS if block.document == "websockets.md"]
@@ -88,6 +89,7 @@ def test_disconnect_requeues_the_only_unanswered_command(start, command, mesh_st
     assert [result.result for id_ in sent for result in mesh_storage.messages.stream_results(id_)] == [b"up"] * 3
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("processes", [1, 2])
 def test_new_connection_gets_the_commands_of_an_abandoned_socket(start, processes):
     clients = [start()[1] for _ in range(processes)]
@@ -105,6 +107,7 @@ def test_new_connection_gets_the_commands_of_an_abandoned_socket(start, processe
                 store(socket, type="result", id=later)
 
 
+@pytest.mark.heavy
 @on_both_servers
 def test_invalid_frames_and_tokens_end_only_their_own_connection(start, command):
     _, client = start(command, {"CHECK_S = 60": "CHECK_S = 0.2"})
@@ -128,6 +131,7 @@ def test_invalid_frames_and_tokens_end_only_their_own_connection(start, command)
         store(other, type="heartbeat")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("timer", ["LEASE_S = 60", "SILENCE_S = 75"])
 def test_unresponsive_device_is_disconnected(start, timer, mesh_storage):
     _, client = start(changes={timer: f"{timer} / 40", "CHECK_S = 60": "CHECK_S = 0.2"})
@@ -139,6 +143,7 @@ def test_unresponsive_device_is_disconnected(start, timer, mesh_storage):
     assert mesh_storage.messages.backlog().due == 1
 
 
+@pytest.mark.heavy
 def test_device_stays_connected_through_a_database_outage(start, mesh_storage_url, tmp_path):
     with relayed(mesh_storage_url, tmp_path) as relay:
         _, client = start(url=relay.url)
@@ -172,6 +177,7 @@ def running_device(client, path, headers, directory):
             device.kill()
 
 
+@pytest.mark.heavy
 def test_device_runs_a_command_once_across_a_reboot_and_a_reconnection(start, tmp_path, mesh_storage, raw):
     changes = {'return "up again"': "return await asyncio.to_thread(input)", "EXTEND_S = 20": "EXTEND_S = 0.1"}
     _, client = start(changes=changes)
@@ -200,6 +206,7 @@ def test_device_runs_a_command_once_across_a_reboot_and_a_reconnection(start, tm
         assert wait_for_result(upgrade) == b"upgraded"
 
 
+@pytest.mark.heavy
 @on_both_servers
 def test_sigterm_requeues_the_commands_of_a_thousand_devices(start, command, mesh_storage, raw):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

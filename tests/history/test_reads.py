@@ -28,16 +28,12 @@ always_batched = batches.always_batched
 pytestmark = pytest.mark.one_server  # In a distributed database, the workers read the rows.
 
 WORST = ("one_row_left", "empty_with_pages")
-QUICK = ("one_row_left", "one_receiver")
 RUNS = [
-    *(pytest.param(history, "plain", marks=() if history in QUICK else pytest.mark.extended) for history in HISTORIES),
-    *(
-        pytest.param(history, variant, marks=pytest.mark.extended)
-        for history in WORST
-        for variant in ("tenants", "pgbouncer", "session", "generic")
-    ),
-    pytest.param("accurate", "generic", marks=pytest.mark.extended),
-    *(pytest.param(history, "skewed", marks=pytest.mark.extended) for history in ("accurate", *WORST)),
+    pytest.param("one_row_left", "plain", marks=pytest.mark.guarantee("stale statistics")),
+    *((history, "plain") for history in HISTORIES if history != "one_row_left"),
+    *((history, variant) for history in WORST for variant in ("tenants", "pgbouncer", "session", "generic")),
+    ("accurate", "generic"),
+    *((history, "skewed") for history in ("accurate", *WORST)),
 ]
 
 
@@ -63,7 +59,7 @@ def check_case(case, databases):
     return excess
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @pytest.mark.usefixtures("always_batched", "no_timers")
 @pytest.mark.parametrize(("history", "variant"), RUNS)
 def test_calls_read_only_their_own_rows(mesh_storage_databases, service, history, variant):

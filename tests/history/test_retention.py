@@ -73,7 +73,6 @@ def test_results_of_a_message_that_another_service_deleted_are_removed_in_steps(
     assert [deleted["mesh_outcomes"] for deleted in deletions if deleted] == [STEP, STEP, 1]
 
 
-@pytest.mark.extended
 @settings(derandomize=True, max_examples=40, suppress_health_check=list(HealthCheck))
 @given(sizes=st.lists(st.none() | st.integers(0, 7), max_size=8), step=st.integers(1, 4), limit=st.integers(1, 5))
 def test_purge_deletes_the_oldest_messages_wherever_a_step_ends(storage, raw, monkeypatch, *, sizes, step, limit):

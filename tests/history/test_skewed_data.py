@@ -39,14 +39,14 @@ def count_rows(databases, service, variant, cases):
         ]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("variant", "cases"),
     [
         pytest.param("small_tenant_with_index", SAMPLE, id="sample"),
-        pytest.param("small_tenant_with_index", LISTINGS, id="tenant with an index", marks=pytest.mark.extended),
-        pytest.param("small_tenant", LISTINGS, id="tenant without an index", marks=pytest.mark.extended),
-        pytest.param("skewed", skewed.CASES, id="skewed", marks=pytest.mark.extended),
+        pytest.param("small_tenant_with_index", LISTINGS, id="tenant with an index"),
+        pytest.param("small_tenant", LISTINGS, id="tenant without an index"),
+        pytest.param("skewed", skewed.CASES, id="skewed"),
     ],
 )
 def test_forced_plans_read_at_most_twice_as_much(mesh_storage_databases, service, monkeypatch, variant, cases):

@@ -19,8 +19,6 @@ from tests.support.postgres_servers import new_server
 from tests.support.schema_helpers import as_user, execute, rows, run_alembic
 from tools.archives import extract
 
-pytestmark = pytest.mark.slow
-
 ROLES = """
     CREATE ROLE migrator LOGIN PASSWORD 'hush'; CREATE ROLE app LOGIN PASSWORD 'hush'; CREATE ROLE "100% reader";
     CREATE ROLE anon; CREATE ROLE authenticated; CREATE ROLE service_role BYPASSRLS; CREATE ROLE "Web User";
@@ -206,6 +204,7 @@ class TestNewObjectsAreClosed:
         assert schema.repair(url)
 
 
+@pytest.mark.heavy
 def test_later_revisions_keep_existing_grants_and_open_nothing_new(url, tmp_path):
     schema.upgrade(url, "0018")
     execute(url, "GRANT ALL ON ALL TABLES IN SCHEMA public TO anon")
@@ -217,6 +216,7 @@ def test_later_revisions_keep_existing_grants_and_open_nothing_new(url, tmp_path
     assert tables_of(url, "anon") == tables_of(url, "anon", "TRUNCATE") == before
 
 
+@pytest.mark.heavy
 def test_api_role_named_in_roles_command_gets_later_tables(url):
     grant_by_default(url, API)
     schema.upgrade(url)
@@ -229,6 +229,7 @@ def test_api_role_named_in_roles_command_gets_later_tables(url):
     assert (tables_of(url, "anon"), health(url).advice) == (set(), ())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("grant", "role"),
     [

@@ -26,7 +26,6 @@ from tests.support.schema_helpers import execute, rows
 from tools.test_matrix import find
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not pgbouncer.PROGRAM, reason="PgBouncer is not installed"),
     pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed"),
 ]
@@ -107,6 +106,7 @@ def test_deployment_gives_service_role_healthy_database(provider, pooled):
         assert storage.state.get("leader").value == b"a"
 
 
+@pytest.mark.heavy
 def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, capsys):
     """Follow the tutorial as the administrator, whose default privileges would open the tables to a data API."""
     provider.create_database("tutorial")
@@ -126,6 +126,7 @@ def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, caps
         assert service["nodes"](search="3") == {"nodes": [{"name": "gw-3", "lost": True}], "next": None}
 
 
+@pytest.mark.heavy
 def test_backup_of_reader_restores_into_new_and_existing_database(provider, tls_programs, tmp_path, monkeypatch):
     # A server that `make test-pairs` has installed may be newer than the system's pg_dump.
     monkeypatch.setenv("PATH", str(tls_programs), prepend=os.pathsep)
@@ -151,6 +152,7 @@ def test_pooler_without_transaction_pooling_names_the_setting(providers, kind):
         open_as(provider, provider.service, pooled=True, transaction_pooling=False)
 
 
+@pytest.mark.timing
 def test_pool_larger_than_connection_limit_serves_all_calls(provider):
     def work(storage):
         with storage.begin() as uow:
@@ -164,6 +166,7 @@ def test_pool_larger_than_connection_limit_serves_all_calls(provider):
         list(threads.map(work, [storage] * 2 * size))
 
 
+@pytest.mark.timing
 def test_neon_wakes_for_upgrade_and_for_open_storage(providers):
     neon = providers(Neon)
     neon.suspend()
@@ -174,6 +177,7 @@ def test_neon_wakes_for_upgrade_and_for_open_storage(providers):
         assert storage.state.get("awake").value == b"yes"
 
 
+@pytest.mark.heavy
 def test_backup_trusts_system_root_certificates_with_any_pg_dump(providers, tmp_path):
     rds = providers(Rds)
     url, replaced = re.subn("sslrootcert=[^&]+", "sslrootcert=system", command_url(rds, "mesh_reader"))
@@ -188,6 +192,7 @@ def test_rds_refuses_connection_without_tls(providers):
         MeshStorage.open(command_url(rds, rds.service).replace("verify-full", "disable"))
 
 
+@pytest.mark.heavy
 def test_rds_reader_endpoint_serves_reads_unless_it_hides_its_wal_position(providers):
     rds = providers(Rds)
 

@@ -18,7 +18,7 @@ from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.support.pgbouncer import pgbouncer
 
-SLOW_SIDES = [pytest.param(side, marks=pytest.mark.slow) for side in ("PgBouncer", "asyncio by Session")]
+VARIANTS = [pytest.param(side, marks=pytest.mark.variant) for side in ("PgBouncer", "asyncio by Session")]
 
 
 def observed_sessions() -> sessionmaker[Any]:
@@ -35,7 +35,7 @@ def url(mesh_storage_databases: Databases) -> Iterator[str]:
         yield made
 
 
-@pytest.fixture(scope="module", params=["sync", "asyncio", "sync by Session", *SLOW_SIDES])
+@pytest.fixture(scope="module", params=["sync", "asyncio", "sync by Session", *VARIANTS])
 def opened(request: pytest.FixtureRequest, url: str) -> Iterator[MeshStorage]:
     """Yield a storage; for the "by Session" parameters, a listener forces repository calls through a Session."""
     api, _, by_session = request.param.partition(" by ")

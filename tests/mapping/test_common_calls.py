@@ -36,7 +36,6 @@ def test_node_list_and_first_accept_node_filters(uow):
     assert uow.nodes.first(Node.port == 8443, name_contains="B").name == "b"
 
 
-@pytest.mark.extended
 def test_get_many_returns_existing_rows_in_one_statement(uow):
     first, second, *_ = fill(uow)
     runs = uow.repository(Run)

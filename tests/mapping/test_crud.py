@@ -221,7 +221,6 @@ def test_put_rejects_by_columns_without_unique_constraint(uow: UnitOfWork, by: A
     assert error.value.field == "by"
 
 
-@pytest.mark.extended
 def test_concurrent_put_many_calls_for_same_rows_all_succeed(storage: MeshStorage) -> None:
     together = threading.Barrier(6)
 
@@ -309,7 +308,7 @@ def test_repository_rejects_class_that_is_not_mapped(uow: UnitOfWork, model: Any
         uow.repository(model)
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_model_mapped_to_join_does_not_break_writes_or_error_messages(mesh_storage_url: str) -> None:
     program = """if True:
         import sys

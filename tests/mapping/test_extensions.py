@@ -26,11 +26,11 @@ def run_python(*arguments: str | Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_extension_cases_pass_in_separate_process(tmp_path: Path) -> None:
     run_python("-m", "pytest", "-q", f"--basetemp={tmp_path / 'tests'}", Path(__file__).with_name("extension_cases.py"))
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_importing_sqlalchemy_utils_after_open_keeps_fast_path(url: str) -> None:
     run_python("-c", IMPORT_AFTER_OPEN, url)

@@ -53,6 +53,7 @@ def paged(repository: Any, *criteria: Any, **arguments: Any) -> list[Any]:
     return items
 
 
+@pytest.mark.heavy
 @quick
 @given(
     order=st.lists(
@@ -60,7 +61,6 @@ def paged(repository: Any, *criteria: Any, **arguments: Any) -> list[Any]:
     ),
     limit=st.integers(1, 7),
 )
-@pytest.mark.extended
 def test_paging_returns_each_row_once_for_any_order_and_null_placement(
     storage: MeshStorage, order: list[Any], limit: int
 ) -> None:
@@ -175,7 +175,6 @@ def test_page_rejects_cursor_from_different_sort_order(uow: UnitOfWork) -> None:
 
 @quick
 @given(data=st.data())
-@pytest.mark.extended
 def test_tampered_cursor_is_rejected_or_still_returns_correct_page(storage: MeshStorage, data: st.DataObject) -> None:
     with storage.unit_of_work() as uow:
         fill(uow)
@@ -244,7 +243,7 @@ def test_message_repository_accepts_criteria_and_order_by(uow: UnitOfWork) -> No
     assert messages.find(long).id == "m5"  # type: ignore[union-attr]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_prepared_statements_are_reused_across_values_and_limited_in_number(url: str) -> None:
     prepared = text("SELECT count(*) FROM pg_prepared_statements")
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:
@@ -258,9 +257,9 @@ def test_prepared_statements_are_reused_across_values_and_limited_in_number(url:
     assert len(criteria_cache._CACHE) <= 1000
 
 
+@pytest.mark.heavy
 @pytest.mark.one_server
 @pytest.mark.parametrize("order_by", [Person.nick, Person.nick.desc()], ids=["ascending", "descending"])
-@pytest.mark.extended
 def test_deep_page_on_nullable_column_reads_bounded_number_of_rows(url: str, order_by: Any) -> None:
     read = text("SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'people'")
     with MeshStorage.open(url) as storage, storage.unit_of_work() as uow:

@@ -11,7 +11,7 @@ import pytest
 from tests.support.processes import ROOT
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("module", ["node_subclass_cases.py", "mesh_route_subclass_cases.py"])
 def test_library_model_subclass_tests_pass_in_separate_process(tmp_path: Path, module: str) -> None:
     tests = Path(__file__).with_name(module)
@@ -20,7 +20,7 @@ def test_library_model_subclass_tests_pass_in_separate_process(tmp_path: Path, m
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "case",
     [

@@ -86,7 +86,7 @@ def test_registering_unchanged_node_again_keeps_id_and_emits_no_change(storage: 
     assert (moved.row_version, moved.updated) > (first.row_version, first.updated)  # type: ignore[operator]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_concurrent_registrations_of_same_node_get_same_id(storage: MeshStorage) -> None:
     together = threading.Barrier(8)
 

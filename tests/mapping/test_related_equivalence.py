@@ -97,7 +97,7 @@ def url(mesh_storage_databases):
         yield made
 
 
-@pytest.fixture(scope="module", params=["sync", pytest.param("asyncio", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["sync", "asyncio"])
 def storage(request, url):
     with opener(request.param) as opens, opens(url) as opened:
         yield opened
@@ -304,13 +304,11 @@ def test_related_rows_match_plain_session(storage, variant, scenario):
     compare(storage, VARIANTS[variant], scenario)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "variant"), [*enumerate([*VARIANTS] * 2)])
 def test_random_rearrangements_match_plain_session(storage, seed, variant):
     compare(storage, VARIANTS[variant], partial(rearrange, seed=seed))
 
 
-@pytest.mark.extended
 def test_sets_and_dynamic_collections_match_plain_session(storage):
     compare(storage, SETS, replace_collections)
     for scenario in (add_with_shared_rows, assign_parents, delete_parent):

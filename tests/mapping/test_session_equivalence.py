@@ -329,10 +329,10 @@ def storage(url):
 
 # Older Hypothesis versions search for references through the garbage collector, and conftest.py hides modules from the
 # garbage collector.
+@pytest.mark.heavy
 @pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed")
 @settings(derandomize=True, database=None, deadline=None, max_examples=60, suppress_health_check=list(HealthCheck))
 @given(columns=st.lists(COLUMNS, min_size=1, max_size=3), features=FEATURES, steps=STEPS)
-@pytest.mark.extended
 def test_repository_matches_plain_session_for_randomly_generated_models(storage, columns, features, steps):
     compare(storage, columns, features, steps)
 

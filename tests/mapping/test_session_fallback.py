@@ -639,7 +639,6 @@ def test_session_flushes_json_changed_in_place_before_bulk_update(uow):
     assert uow.session.execute(sa.update(Memo).values(options={}).returning(Memo.body)).scalar() == {"a": 1}
 
 
-@pytest.mark.slow
 def test_session_stores_float_metric_like_fast_path(uow, maker):
     first, second = uow.nodes.add_many([node("first"), node("second")])
     fast = uow.routes.add(Route(source_node_id=first.id, target_node_id=second.id, latency_ms=0.1))
@@ -648,7 +647,6 @@ def test_session_stores_float_metric_like_fast_path(uow, maker):
     assert flushed.latency_ms == uow.routes.get(flushed.id).latency_ms == uow.routes.get(fast.id).latency_ms
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sa.__version__.startswith("2.0."), reason="SQLAlchemy 2.1 added Session.execution_options")
 def test_execution_options_of_shared_session_apply_to_repository_calls(uow):
     uow.session.execute(sa.text("CREATE SCHEMA north; CREATE TABLE north.audits AS SELECT 1 AS id, 'north' AS text"))
@@ -660,7 +658,7 @@ def test_execution_options_of_shared_session_apply_to_repository_calls(uow):
     assert audits.get(1).text == "north"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_session_read_moves_to_primary_when_replica_connection_is_lost(programs, maker, caplog):
     event.listen(maker, "do_orm_execute", lambda _: None)
     terminate = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'doomed'"

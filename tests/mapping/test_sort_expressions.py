@@ -61,9 +61,9 @@ EXPRESSIONS = st.one_of(
 TERMS = st.tuples(EXPRESSIONS, st.booleans(), st.booleans())
 
 
+@pytest.mark.heavy
 @settings(derandomize=True, database=None, deadline=None, max_examples=40, suppress_health_check=list(HealthCheck))
 @given(terms=st.lists(TERMS, min_size=1, max_size=3), limit=st.integers(2, 9))
-@pytest.mark.extended
 def test_page_and_stream_match_order_by_for_generated_expressions(storage, terms, limit):
     directed = [each.desc() if descending else each.asc() for each, descending, _ in terms]
     order = [each.nulls_first() if term[2] else each for each, term in zip(directed, terms, strict=True)]

@@ -33,7 +33,7 @@ def row(person: Any) -> list[Any]:
     return [*(getattr(person, name) for name in NAMES), person.changed is None]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_repository_matches_plain_session_under_random_operations(url: str, mesh_storage_databases: Databases) -> None:
     class Machine(RuleBasedStateMachine):
         def __init__(self) -> None:

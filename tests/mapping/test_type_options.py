@@ -72,12 +72,33 @@ REQUIRED = {
     pg.ARRAY: [sa.Integer],
     pg.DOMAIN: ["word", sa.Text],
 }
+UNSUPPORTED = {
+    "key": {
+        sa.JSON,
+        pg.JSON,
+        pg.JSONB,
+        pg.HSTORE,
+        sa.ARRAY,
+        pg.ARRAY,
+        pg.DOMAIN,
+        pg.TIME,
+        pg.TIMESTAMP,
+        (sa.Interval, "second_precision"),
+    },
+    "array": {sa.ARRAY, pg.ARRAY, (sa.Enum, "native_enum", "create_constraint")},
+    "column": set(),
+    "decorated": set(),
+}
+"""The types, alone or with their options, that fail in each use with a plain Session."""
+HAS_HSTORE = "SELECT true FROM pg_available_extensions WHERE name = 'hstore'"
 CASES = [
-    pytest.param(kind, options, values, id="-".join([kind.__name__, *options]))
+    pytest.param(kind, options, values, use, id="-".join([kind.__name__, *options, use]))
     for kinds, choices, values in FAMILIES
     for kind in kinds
     for options in choices
     if "collation_schema" not in options or "collation_schema" in inspect.signature(kind).parameters
+    for use, unsupported in UNSUPPORTED.items()
+    if unsupported.isdisjoint([kind, (kind, *options)])
 ]
 
 
@@ -95,7 +116,7 @@ def observe(storage, column_type, values, *, is_key, by_session):
     one, other = values
     with storage.unit_of_work() as uow:
         connection = uow.session.connection()
-        if isinstance(getattr(column_type, "item_type", column_type), pg.HSTORE):
+        if "HSTORE" in column_type.compile(connection.dialect):
             connection.exec_driver_sql("CREATE EXTENSION hstore")
         Base.metadata.create_all(connection)
         rows = BySession(connection, Model) if by_session else uow.repository(Model)
@@ -117,10 +138,7 @@ def observe(storage, column_type, values, *, is_key, by_session):
         return stored, [repr(row.x) for row in rows.list()]
 
 
-@pytest.mark.parametrize(
-    "use", ["column", *(pytest.param(use, marks=pytest.mark.extended) for use in ("key", "array", "decorated"))]
-)
-@pytest.mark.parametrize(("kind", "options", "values"), CASES)
+@pytest.mark.parametrize(("kind", "options", "values", "use"), CASES)
 def test_option_matches_plain_session(storage, kind, options, values, use):
     def run(*, by_session):
         column_type = kind(*REQUIRED.get(kind, ()), **options)
@@ -130,13 +148,9 @@ def test_option_matches_plain_session(storage, kind, options, values, use):
             column_type = type("Decorated", (sa.TypeDecorator,), {"impl": column_type, "cache_ok": True})()
         return observe(storage, column_type, values, is_key=use == "key", by_session=by_session)
 
-    try:
-        expected = run(by_session=True)
-    except Exception:
-        if use == "column" and kind is not pg.HSTORE:
-            raise
-        pytest.skip("a plain Session or this server does not support this use of the type")
-    assert run(by_session=False) == expected
+    if kind is pg.HSTORE and not storage.run(lambda uow: uow.session.scalar(sa.text(HAS_HSTORE))):
+        pytest.skip("this server lacks the extension; that of make test-matrix has it")
+    assert run(by_session=False) == run(by_session=True)
 
 
 def test_fast_path_allows_only_tested_options():

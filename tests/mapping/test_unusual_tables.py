@@ -264,7 +264,6 @@ def test_in_filter_value_invalid_for_column_type_raises_invalid_input(uow, crite
         uow.repository(Token).count(criterion)
 
 
-@pytest.mark.extended
 def test_long_in_list_is_not_prepared_and_oversized_list_is_rejected(uow):
     tokens, times = (
         uow.repository(Token),
@@ -431,7 +430,6 @@ def create_model(uow, base, key_type=sa.Integer, **types):
     return model
 
 
-@pytest.mark.slow
 def test_update_many_keeps_pending_objects_whose_keys_are_stored_differently(uow, base):
     model = create_model(uow, base, sa.CHAR(4), rank=sa.Integer)
     items = uow.repository(model)
@@ -443,7 +441,6 @@ def test_update_many_keeps_pending_objects_whose_keys_are_stored_differently(uow
     assert [item.rank for item in items.list()] == [20, 11, 12, 13]
 
 
-@pytest.mark.slow
 def test_model_mapped_to_union_can_be_read_but_not_locked_or_written(uow, base):
     class Either(base):
         __table__ = sa.union(sa.select(Seat.__table__.c.id), sa.select(Input.__table__.c.id)).subquery()
@@ -458,7 +455,6 @@ def test_model_mapped_to_union_can_be_read_but_not_locked_or_written(uow, base):
         both.add(Either(id=3))
 
 
-@pytest.mark.slow
 def test_put_many_rejects_citext_keys_that_differ_only_in_case(uow, base):
     # The bundled server lacks the extension, but the client makes this check.
     uow.session.execute(sa.text("CREATE DOMAIN citext AS text"))
@@ -467,14 +463,12 @@ def test_put_many_rejects_citext_keys_that_differ_only_in_case(uow, base):
         uow.repository(model).put_many([model(id="Ada"), model(id="aDA")])
 
 
-@pytest.mark.slow
 def test_type_decorator_that_fails_on_none_names_attribute(uow, base):
     model = create_model(uow, base, code=Lowercase)
     with refused("Item.code", "is missing or None"):
         uow.repository(model).add(model(code=None))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "value", "check", "sqlstate"),
     [
@@ -491,7 +485,6 @@ def test_server_error_names_no_attribute_if_cause_is_ambiguous(uow, base, *, kin
     assert (error.value.field, error.value.sqlstate) == (None, sqlstate)
 
 
-@pytest.mark.slow
 def test_criteria_with_uncacheable_type_use_current_values(uow):
     class Uncached(Lowercase):
         cache_ok = False
@@ -501,7 +494,6 @@ def test_criteria_with_uncacheable_type_use_current_values(uow):
     assert [seats.first(Seat.owner == sa.literal(owner, Uncached)).rank for owner in "AB"] == [1, 2]
 
 
-@pytest.mark.slow
 def test_put_many_mixes_objects_with_and_without_generated_key(uow):
     seats = uow.repository(Seat)
     seats.add(Seat(id=-1, rank=0))
@@ -510,7 +502,6 @@ def test_put_many_mixes_objects_with_and_without_generated_key(uow):
     assert seats.count() == 3
 
 
-@pytest.mark.slow
 def test_load_supports_set_relationship_to_aliased_class(uow, base):
     model = create_model(uow, base, parent_id=sa.Integer)
     child = aliased(model)
@@ -522,7 +513,6 @@ def test_load_supports_set_relationship_to_aliased_class(uow, base):
     assert {item.id for item in items.get(1, load=[model.children]).children} == {2}
 
 
-@pytest.mark.slow
 def test_update_detects_in_place_change_of_value_that_cannot_be_pickled(uow, base):
     class LocalDict(dict):
         pass
@@ -543,7 +533,6 @@ def test_update_detects_in_place_change_of_value_that_cannot_be_pickled(uow, bas
     assert items.get(1).body == {"a": 2}
 
 
-@pytest.mark.slow
 def test_mirror_calls_load_listeners(storage, url, base):
     class LoadedInput(base):
         __tablename__ = "loaded_inputs"

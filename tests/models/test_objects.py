@@ -225,7 +225,7 @@ def test_node_subclass_can_define_constructor_and_validators(uow: UnitOfWork) ->
     assert uow.nodes.get(uow.nodes.add(labelled).id).port == 8443
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_subclass_with_extra_columns_does_not_break_base_repository(mesh_storage_url: str) -> None:
     """The test uses a separate process, because the subclass permanently adds its columns to the table metadata."""
     done = subprocess.run(

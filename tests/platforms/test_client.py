@@ -57,6 +57,7 @@ def test_long_poll_receives_command_and_stores_its_result(storage):
     assert [result.result for result in storage.messages.results("m")] == [b"done"]
 
 
+@pytest.mark.timing
 def test_timeout_cancels_the_statement(storage):
     with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.3) as uow:
         uow.session.execute(text("SELECT pg_sleep(60)"))
@@ -88,7 +89,6 @@ def test_time_zone_variable_of_libpq_is_ignored(opens, mesh_storage_url, monkeyp
         assert other.execute("SHOW timezone").fetchone() == ("Asia/Tokyo",)
 
 
-@pytest.mark.extended
 def test_ctrl_c_ends_a_long_poll(mesh_storage):
     main = threading.main_thread().ident
     interrupt = partial(signal.pthread_kill, main) if IS_POSIX else signal.raise_signal
@@ -107,8 +107,8 @@ def test_waits_of_a_year_are_accepted(mesh_storage):
     assert mesh_storage.state.get("k").value == b"1"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("path", ["repository", "session"])
-@pytest.mark.extended
 def test_large_value_is_stored_and_read_back(storage, path):
     value = hashlib.sha256().digest() * (2**26 // 32)
     with storage.begin() as uow:
@@ -118,7 +118,6 @@ def test_large_value_is_stored_and_read_back(storage, path):
     assert storage.state.get("large").value == value
 
 
-@pytest.mark.slow
 @pytest.mark.one_server
 def test_backup_keeps_line_endings_and_non_ascii_names(mesh_storage, raw, mesh_storage_databases, tmp_path):
     raw.execute(f"""CREATE TABLE "größen" (note text DEFAULT '{LINE_ENDINGS}'); INSERT INTO "größen" DEFAULT VALUES""")
@@ -134,7 +133,7 @@ def test_backup_keeps_line_endings_and_non_ascii_names(mesh_storage, raw, mesh_s
             assert connection.execute('SELECT note FROM "größen"').fetchall() == [(LINE_ENDINGS,)] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_export_to_a_pipe_imports_unchanged(mesh_storage, mesh_storage_url):
     mesh_storage.nodes.add(node("Zürich 東京"))
     exported = subprocess.run(command(mesh_storage_url, "export"), capture_output=True, check=True).stdout
@@ -144,7 +143,6 @@ def test_export_to_a_pipe_imports_unchanged(mesh_storage, mesh_storage_url):
     assert json.loads(answer)["nodes"] == {"added": 0, "changed": 0, "unchanged": 1}
 
 
-@pytest.mark.slow
 def test_command_ends_quietly_when_its_reader_is_gone(mesh_storage_url):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command(mesh_storage_url, "schema"), **pipes) as process:

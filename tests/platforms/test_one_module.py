@@ -45,8 +45,8 @@ def test_only_the_platforms_module_branches_on_the_platform():
     assert branching == [PACKAGE / "_util" / "platforms.py"]
 
 
+@pytest.mark.heavy
 @needs_posix("it imitates Windows, where the other tests of this directory apply")
-@pytest.mark.slow
 def test_client_works_without_posix_functions(mesh_storage_url):
     result, error = python(WITHOUT_POSIX, mesh_storage_url).splitlines()
     assert result == "b'1' UTC"

@@ -92,7 +92,6 @@ def written(context: AdaptContext, given: list[Any], wanted: PyFormat = PyFormat
 @example(values=[["a", "b"], ["c", None]])
 @example(values=["a", ["b"]])
 @example(values=["a", b"a", 1, 1.5])
-@pytest.mark.extended
 def test_array_dumper_output_matches_psycopg_for_any_list(
     cursors: list[psycopg.Cursor[Any]], values: list[Any]
 ) -> None:

@@ -20,7 +20,7 @@ from tests.support import batches
 from tests.support.both_apis import unwrapped
 from tests.support.processes import eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.one_server]
+pytestmark = pytest.mark.one_server
 always_batched = batches.always_batched
 LIMIT = 3
 
@@ -69,6 +69,7 @@ def test_units_of_work_share_the_connections_that_the_server_allows(opens, url):
         assert storage.state.count() == 20 * LIMIT
 
 
+@pytest.mark.timing
 def test_call_names_the_limit_after_its_timeout(opens, url):
     with opens(url, pool_timeout=1) as storage, ExitStack() as stack:
         hold_all(stack, storage)
@@ -79,6 +80,7 @@ def test_call_names_the_limit_after_its_timeout(opens, url):
     assert (refused.value.retryable, refused.value.committed, refused.value.sqlstate) == (True, "no", "53300")
 
 
+@pytest.mark.timing
 def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(opens, url, monkeypatch):
     def connect_after_timeout(engine):
         time.sleep(1)
@@ -97,6 +99,7 @@ def test_call_names_the_limit_if_its_timeout_expires_during_another_attempt(open
     assert late.value.sqlstate == "53300"
 
 
+@pytest.mark.timing
 @pytest.mark.usefixtures("always_batched")
 def test_batched_call_names_the_limit_after_its_timeout(opens, url):
     with opens(url) as storage, ExitStack() as stack:
@@ -164,6 +167,7 @@ def test_long_poll_and_lease_work_with_a_single_connection(opens, url, admin):
         assert [len(poll.result()) for poll in polls] == [1] * 4
 
 
+@pytest.mark.timing
 def test_open_reports_the_limit_after_connect_timeout(opens, url, admin):
     with ExitStack() as stack:
         occupy(stack, admin, url, LIMIT)
@@ -171,7 +175,6 @@ def test_open_reports_the_limit_after_connect_timeout(opens, url, admin):
             pass
 
 
-@pytest.mark.slow
 def test_pool_regains_all_remaining_slots_when_it_forgets_a_refusal(opens, url, admin, monkeypatch):
     for api in ("aio", "sync"):
         monkeypatch.setattr(f"mesh_storage.{api}._postgres.connection_limit._INTERVALS", 1)

@@ -33,7 +33,6 @@ from tests.support.processes import eventually
 from tests.support.timing import warm_up
 
 always_batched = batches.always_batched
-pytestmark = pytest.mark.slow
 
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
@@ -103,6 +102,7 @@ def preset(admin: Admin, *changes: str) -> Generator[None]:
         reconfigure(connect, *(change.partition(" = ")[0].replace(" SET ", " RESET ") for change in changes))
 
 
+@pytest.mark.timing
 def test_timeout_waiting_for_standby_reports_local_commit(opens: Open, url: str) -> None:
     with opens(url) as storage:
         warm_up(storage)
@@ -128,6 +128,7 @@ def test_interrupted_wait_for_standby_reports_local_commit(
             assert uow.state.get("k").value == b"v"
 
 
+@pytest.mark.timing
 def test_run_does_not_retry_locally_committed_transaction(opens: Open, url: str) -> None:
     calls = []
 
@@ -159,6 +160,7 @@ def test_failed_commit_is_not_reported_as_rolled_back(storage: MeshStorage, admi
             uow.commit()
 
 
+@pytest.mark.timing
 def test_lease_is_lost_when_standby_does_not_confirm_renewal(storage: MeshStorage, admin: Admin) -> None:
     """After a failover, another process can acquire the lease as soon as the last replicated renewal expires."""
     set_standby(admin, "")
@@ -192,6 +194,7 @@ def terminating(admin: Admin, *, times: float = math.inf) -> Generator[None]:
         set_standby(admin, "nobody")
 
 
+@pytest.mark.timing
 def test_consumer_continues_when_requeue_is_committed_only_locally(opens: Open, url: str, admin: Admin) -> None:
     stop, attempts = threading.Event(), []
     receiver = f"b-{time.time_ns()}"  # The other variant of this test leaves its delivery in the shared database.
@@ -277,6 +280,7 @@ def test_direct_write_terminated_while_waiting_for_standby_reports_local_commit(
     assert eventually(lambda: storage.state.find("direct"))
 
 
+@pytest.mark.timing
 @pytest.mark.usefixtures("always_batched")
 def test_batch_terminated_while_waiting_for_standby_reports_unknown_outcome(storage, admin):
     with batches.batched(storage, [lambda key=key: storage.state.put(f"batch/{key}", b"") for key in "ab"]) as futures:

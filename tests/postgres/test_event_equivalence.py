@@ -198,7 +198,7 @@ def test_lost_connection_fires_the_same_events_as_on_an_engine(compare):
     assert sorted(heard) == sorted(expected)
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_each_event_also_fires_without_other_listeners(compare):
     def scenario(side, raw):
         for part in (direct_calls, several_transactions, savepoints, failed_statement):

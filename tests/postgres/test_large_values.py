@@ -12,10 +12,9 @@ import sqlalchemy as sa
 
 from mesh_storage import StorageTimeoutError
 from mesh_storage._adapters.psycopg import large_sends
-from tests.conftest import frozen
 from tests.support.both_apis import opener
 from tests.support.platforms import needs_linux
-from tests.support.processes import ROOT
+from tests.support.processes import ROOT, frozen
 
 MIB = 2**20
 BACKEND_PID = sa.text("SELECT pg_backend_pid()")
@@ -48,7 +47,7 @@ def counting_writes(monkeypatch, pid):
         yield calls
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_value_of_the_maximum_size_is_stored_and_read_back(storage):
     value = hashlib.sha256().digest() * (256 * MIB // 32)
     storage.run(lambda uow: uow.state.put("large", value))
@@ -56,7 +55,6 @@ def test_value_of_the_maximum_size_is_stored_and_read_back(storage):
 
 
 @pytest.mark.parametrize("path", ["first", "prepared", "session", "executemany"])
-@pytest.mark.extended
 def test_large_statement_is_sent_in_a_few_writes(storage, monkeypatch, path):
     value = bytes(24 * MIB)
     with storage.begin() as uow:
@@ -73,7 +71,7 @@ def test_large_statement_is_sent_in_a_few_writes(storage, monkeypatch, path):
     assert 1 <= len(flushes) < 30  # A non-blocking socket needs more than 100 writes for a value of this size.
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatch):
     started = []
     original = large_sends._flush_without_gil
@@ -89,7 +87,6 @@ def test_timeout_aborts_large_send_when_server_stops_reading(storage, monkeypatc
     assert storage.run(lambda uow: uow.state.find("large")) is None
 
 
-@pytest.mark.extended
 def test_timeout_aborts_large_send_in_the_blocking_mode_that_windows_needs(storage, monkeypatch):
     for api in ("sync", "aio"):
         monkeypatch.setattr(f"mesh_storage.{api}._postgres.connection.LIBPQ_SPLITS_WRITES", True)
@@ -105,7 +102,7 @@ def test_timeout_aborts_large_send_in_the_blocking_mode_that_windows_needs(stora
     assert storage.state.get("large").value == value
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @needs_linux("/proc and RLIMIT_AS")
 def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_url):
     command = [sys.executable, "-m", "tests.postgres.oversized_input", mesh_storage_url]

@@ -21,7 +21,7 @@ def variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PGSERVICE", "no such service")
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_open_does_not_modify_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     changed: list[object] = []
     for name in ("putenv", "unsetenv"):

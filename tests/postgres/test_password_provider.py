@@ -35,7 +35,6 @@ from tests.support.postgres_servers import execute, new_replication
 from tests.support.processes import eventually, holds_in_a_child
 from tests.telemetry.recorder import Recorder
 
-pytestmark = pytest.mark.slow
 TOKEN_START = "token-"  # noqa: S105 - marks the passwords in any output
 
 
@@ -95,6 +94,7 @@ def account(empty):
     return empty
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("frequent_renewals")
 def test_pool_replica_lease_and_gauges_follow_a_changing_password(opens, account):
     recorder = Recorder()
@@ -125,6 +125,7 @@ def test_pool_replica_lease_and_gauges_follow_a_changing_password(opens, account
         assert TOKEN_START not in storage.url + repr(storage) + str(storage.health())
 
 
+@pytest.mark.heavy
 def test_provider_receives_the_arguments_that_it_requires(account):
     asked = set()
     standby = account.servers.standbys[0]
@@ -139,6 +140,7 @@ def test_provider_receives_the_arguments_that_it_requires(account):
     assert asked == {(account.name, "127.0.0.1", server.port, "eu") for server in (account.servers.primary, standby)}
 
 
+@pytest.mark.heavy
 def test_backup_and_restore_fetch_a_password_for_each_connection_and_program(opens, account, tmp_path, monkeypatch):
     arguments = []
     popen = subprocess.Popen
@@ -160,6 +162,7 @@ def test_backup_and_restore_fetch_a_password_for_each_connection_and_program(ope
     assert TOKEN_START not in " ".join(str(word) for words in arguments for word in words)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("source", ["settings", "alembic.ini"])
 def test_application_migrations_use_the_provider(empty, tmp_path, source):
     url = {"url": empty.url} if source == "settings" else {}
@@ -177,6 +180,7 @@ def test_run_migrations_rejects_the_provider_as_its_own_argument(empty, tmp_path
         Environment(tmp_path, password_provider=empty.read_token).upgrade(empty.url)
 
 
+@pytest.mark.heavy
 def test_command_line_reads_a_changing_password_from_the_passfile(account, tmp_path, monkeypatch):
     passfile = tmp_path / "pgpass"
     passfile.touch(0o600)
@@ -193,6 +197,7 @@ def test_provider_is_left_out_of_serialized_settings():
     assert TOKEN_START not in settings.model_dump_json() + repr(settings) + str(Settings.model_json_schema())
 
 
+@pytest.mark.heavy
 def test_slow_provider_does_not_block_the_event_loop(account):
     async def count():
         loop = asyncio.get_running_loop()
@@ -206,6 +211,7 @@ def test_slow_provider_does_not_block_the_event_loop(account):
     assert asyncio.run(count()) == 0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("failure", [TimeoutError("quotes a secret"), None, "", b"token-", "token-\0", "hangs"])
 def test_failure_of_provider_is_retryable(opens, account, failure):
     outcomes = []
@@ -229,6 +235,7 @@ def test_failure_of_provider_is_retryable(opens, account, failure):
         assert storage.run(lambda uow: uow.nodes.count()) == 0
 
 
+@pytest.mark.heavy
 def test_rejected_password_is_retryable_and_in_no_stack_frame(opens, account):
     outdated = partial(str, account.token)
     account.rotate()
@@ -248,6 +255,7 @@ def test_unusable_provider_is_rejected(provider, advice):
         Settings(password_provider=provider)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("hangs", [False, True])
 def test_calls_share_an_open_connection_while_the_provider_fails(opens, account, hangs):
     works = threading.Event()
@@ -274,6 +282,7 @@ def test_calls_share_an_open_connection_while_the_provider_fails(opens, account,
             assert fourth.nodes.count() == 0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("hangs", [False, True])
 def test_failing_provider_is_not_called_for_each_request(opens, account, hangs):
     works = threading.Event()

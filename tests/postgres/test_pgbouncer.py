@@ -34,8 +34,6 @@ from tests.postgres.conftest import Admin, sessions, setting
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
 
-pytestmark = pytest.mark.slow
-
 CLIENTS, ROUNDS = 8, 10
 
 
@@ -176,6 +174,7 @@ def test_open_respects_lock_timeout_behind_pgbouncer(opens: Open, pooled: str, a
             pass
 
 
+@pytest.mark.timing
 def test_wait_for_pgbouncer_session_respects_timeout_and_pool_timeout(opens: Open, mesh_storage_url: str) -> None:
     with pgbouncer(mesh_storage_url, sessions=1) as url, opens(url, pool_timeout=0.1) as storage:
         with storage.begin() as holder:

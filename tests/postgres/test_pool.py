@@ -21,14 +21,13 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage._util import clock
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models import StateEntry
-from tests.conftest import frozen
 from tests.postgres.conftest import Admin, backend, sessions
 from tests.support.both_apis import Open, opener
-from tests.support.processes import eventually
+from tests.support.processes import eventually, frozen
 from tests.support.timing import assert_best_time
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_signal_handler_can_open_unit_of_work(storage: MeshStorage) -> None:
     handled = nested = 0
 
@@ -56,7 +55,7 @@ def test_signal_handler_can_open_unit_of_work(storage: MeshStorage) -> None:
     assert storage.health().pool_in_use == 0
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_finalizer_can_open_and_close_unit_of_work(storage: MeshStorage) -> None:
     class Cyclic:
         def __init__(self) -> None:
@@ -191,7 +190,7 @@ def test_pool_replaces_connections_older_than_30_minutes(opens: Open, mesh_stora
     assert backends[0] == backends[1] == backends[2] != backends[3]
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_unresponsive_server_raises_unavailable_error_without_explicit_timeout(
     mesh_storage_url: str, admin: Admin
 ) -> None:
@@ -225,7 +224,7 @@ def test_response_timeout_is_derived_from_statement_timeout_option(options: str,
     assert response_timeout(Settings(), Server({"options": options})) == seconds
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_run_retries_until_within_deadline_expires(storage: MeshStorage) -> None:
     failures = 7  # This is more than the default of five attempts without `within`.
 
@@ -249,6 +248,7 @@ def test_run_retries_until_within_deadline_expires(storage: MeshStorage) -> None
     assert_best_time(1.5, give_up)
 
 
+@pytest.mark.timing
 def test_run_cancels_attempt_that_exceeds_within_deadline(storage: MeshStorage) -> None:
     def give_up() -> float:
         begun = time.monotonic()
@@ -276,7 +276,7 @@ def test_sqlalchemy_session_errors_are_wrapped_in_library_error(storage: MeshSto
         uow.session.execute(text("SELECT :missing"))
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_child_forked_without_python_hooks_opens_new_connections(mesh_storage_url: str) -> None:
     program = f"""
 import ctypes, os

@@ -184,7 +184,6 @@ def test_unusual_database_defaults_do_not_change_behavior_behind_pgbouncer(mesh_
         check(storage)
 
 
-@pytest.mark.extended
 def test_migrations_create_heap_tables_regardless_of_default_access_method(mesh_storage_databases: Databases) -> None:
     with mesh_storage_databases.fresh(with_schema=False) as url, psycopg.connect(url, autocommit=True) as admin:
         admin.execute("CREATE ACCESS METHOD columnar TYPE TABLE HANDLER heap_tableam_handler")
@@ -251,7 +250,7 @@ def test_repair_reports_read_only_database(mesh_storage_url: str, admin: Admin) 
         schema.repair(mesh_storage_url)
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_timeout_takes_precedence_over_longer_database_transaction_timeout(mesh_storage_url: str, admin: Admin) -> None:
     if admin.info.server_version < 170_000:
         pytest.skip("this PostgreSQL has no transaction_timeout")

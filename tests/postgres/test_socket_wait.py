@@ -52,6 +52,7 @@ async def pair() -> AsyncIterator[tuple[AsyncSocketWaiter, int, socket.socket]]:
         readiness.close()
 
 
+@pytest.mark.timing
 @LOOPS
 def test_socket_waiter_waits_until_socket_is_readable_or_writable(loop: Any) -> None:
     async def run() -> None:
@@ -74,8 +75,8 @@ def test_socket_waiter_waits_until_socket_is_readable_or_writable(loop: Any) -> 
         runner.run(run())
 
 
+@pytest.mark.timing
 @LOOPS
-@pytest.mark.extended
 def test_socket_waiter_applies_separate_timeout_to_each_wait(loop: Any) -> None:
     async def run() -> float:
         delays = []
@@ -95,6 +96,7 @@ def test_socket_waiter_applies_separate_timeout_to_each_wait(loop: Any) -> None:
         assert_best_time(1, lambda: runner.run(run()))
 
 
+@pytest.mark.timing
 @LOOPS
 def test_closing_socket_waiter_aborts_pending_wait(loop: Any) -> None:
     async def run() -> None:
@@ -113,8 +115,8 @@ def open_files() -> int:
     return len(list(Path("/dev/fd").iterdir()))
 
 
+@pytest.mark.heavy
 @LOOPS
-@pytest.mark.extended
 def test_closed_async_storage_and_lost_connections_leak_no_file_descriptors(
     loop: Any, mesh_storage_url: str, admin: Admin
 ) -> None:

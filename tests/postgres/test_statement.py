@@ -23,7 +23,6 @@ def connection(mesh_storage_databases: Databases) -> Iterator[Admin]:
         yield made
 
 
-@pytest.mark.extended
 @given(rows=st.lists(st.tuples(TEXTS, st.none() | TEXTS)))
 @example(rows=[("", None), ("", "")])
 @example(rows=[("\x1f\x1e", None), ("\x1e", "a\x1fb"), ("", "\x1f")])

@@ -27,6 +27,7 @@ def opened(url: str, **settings: Any) -> MeshStorage:
     return MeshStorage.open(settings=Settings(url=SecretStr(url), **settings))
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("timeout", [None, 60])
 def test_exhausted_pool_raises_after_pool_timeout(mesh_storage_url: str, timeout: int | None) -> None:
     with opened(mesh_storage_url, pool_size=1, pool_timeout=0.2) as storage, occupied(storage):
@@ -86,6 +87,7 @@ def limits_in(uow: UnitOfWork) -> list[str]:
     return [setting(uow, name) for name in ("statement_timeout", "idle_in_transaction_session_timeout")]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("timeout", [10, 0.9])
 def test_unit_of_work_timeout_does_not_relax_timeouts_from_settings(mesh_storage_url: str, timeout: float) -> None:
     with opened(mesh_storage_url, statement_timeout=0.2, idle_in_transaction_timeout=0.6) as storage:
@@ -114,6 +116,7 @@ def test_unit_of_work_timeout_does_not_relax_timeouts_from_url(mesh_storage_url:
         assert seconds == given or (not 0 < given < week and week - 60 < seconds <= week + 2)
 
 
+@pytest.mark.timing
 def test_unit_of_work_timeout_includes_idle_time_between_calls(storage: MeshStorage) -> None:
     with pytest.raises(StorageTimeoutError), storage.begin(timeout=0.3) as uow:
         uow.state.put("k", b"v")
@@ -146,6 +149,7 @@ def slow_records(caplog: pytest.LogCaptureFixture) -> list[tuple[str, list[str]]
     return found
 
 
+@pytest.mark.timing
 def test_slow_unit_of_work_is_logged(mesh_storage_url: str, caplog: pytest.LogCaptureFixture) -> None:
     def work(uow: UnitOfWork) -> None:
         uow.messages.count()
@@ -170,6 +174,7 @@ def test_slow_unit_of_work_is_logged(mesh_storage_url: str, caplog: pytest.LogCa
     ]
 
 
+@pytest.mark.timing
 def test_slow_asyncio_unit_of_work_is_logged(mesh_storage_url: str, caplog: pytest.LogCaptureFixture) -> None:
     async def work(uow: AsyncUnitOfWork) -> None:
         await uow.messages.count()

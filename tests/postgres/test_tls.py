@@ -83,7 +83,7 @@ def tls_url(mesh_storage_url, tmp_path):
         acceptor.join()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("implementation", ["python", "binary"], ids=["system libpq", "bundled libpq"])
 def test_response_ending_inside_buffered_tls_record_is_received(storage, tls_url, implementation):
     environment = {**os.environ, "PSYCOPG_IMPL": implementation}

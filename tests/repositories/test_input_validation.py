@@ -132,6 +132,7 @@ def test_invalid_field_value_is_rejected_before_reaching_server(shared: MeshStor
                 assert (error.value.field, error.value.sqlstate) == (field, None), value
 
 
+@pytest.mark.timing
 def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
     with shared.unit_of_work() as uow:
         # Begin in the second half of a second, when rounding and rounding down give different results.
@@ -148,7 +149,6 @@ def test_default_message_timestamp_is_rounded_down(shared: MeshStorage) -> None:
         assert {message.timestamp for message in uow.messages.page().items} == {math.floor(now)}
 
 
-@pytest.mark.extended
 def test_oversized_json_is_rejected_before_encoding(shared: MeshStorage) -> None:
     value = {"text": "x" * 2**28, "unencodable": object()}  # The encoder would raise a different error.
     with shared.unit_of_work() as uow, pytest.raises(InvalidInputError, match="bytes of text") as error:

@@ -202,7 +202,7 @@ any_json = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(values=st.lists(any_json, min_size=1, max_size=5))
 def test_generated_json_values_round_trip_with_same_type(shared: MeshStorage, values: list[Any]) -> None:
@@ -211,7 +211,7 @@ def test_generated_json_values_round_trip_with_same_type(shared: MeshStorage, va
             assert [strict(kind.trip(uow, value)) for value in values] == [strict(value) for value in values]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_very_long_json_integer_from_another_service_is_readable(uow: UnitOfWork) -> None:
     long = [10**5000 - 1, {"a": -(10**100_000)}]
     made = "CAST(:json AS jsonb)"

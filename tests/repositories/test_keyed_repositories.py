@@ -39,7 +39,7 @@ def test_get_and_find_return_complete_objects_usable_after_transaction_ends(stor
     assert [time.utcoffset() for time in times] == [timedelta(0)]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_fresh_process_can_read_every_model_without_writing_first(storage: MeshStorage, mesh_storage_url: str) -> None:
     stored = storage.run(lambda uow: {kind: (KINDS[kind][1], key_of(kind, create(uow, kind, 1)[0])) for kind in KINDS})
     program = (
@@ -98,7 +98,6 @@ MANY: dict[str, Callable[[UnitOfWork, int], object]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", MANY)
 def test_bulk_writes_store_10000_rows_in_one_call(uow: UnitOfWork, kind: str) -> None:
     MANY[kind](uow, 10_000)

@@ -164,7 +164,7 @@ def check_clocks(sql: str) -> None:
         assert not re.search(r"RETURNING [^()]*\b(now|clock_timestamp)\(\)", update), sql
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_update_reads_the_clock_only_where_citus_accepts_it(unchanged_url: str, executed: Executed) -> None:
     with MeshStorage.open(unchanged_url) as storage:
         for name, (work, _) in METHODS.items():
@@ -201,7 +201,6 @@ def plans_made(url: str, work: Work) -> int:
 # executions, unless the custom plans appear to be cheaper.
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", SETTLING)
 def test_repeated_single_delivery_settling_reuses_generic_plan(url: str, name: str) -> None:
     assert plans_made(url, partial(SETTLING[name], fleet_leases(keyed=False)[:1])) <= 5
@@ -230,7 +229,7 @@ def test_replanning_backs_off_only_while_new_plans_seem_slow_too(monkeypatch: py
     assert lives == [1, 2, 4, 8, 8, 1]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_prepared_criteria_switch_to_index_scan_after_table_grows(mesh_storage_url: str) -> None:
     scans = text("SELECT seq_scan FROM pg_stat_xact_user_tables WHERE relname = 'mesh_messages'")
     rows = """INSERT INTO mesh_messages (id, from_node, to_node, content)
@@ -248,7 +247,7 @@ def test_prepared_criteria_switch_to_index_scan_after_table_grows(mesh_storage_u
         assert eventually(lambda: not is_scanned(), 20)
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @pytest.mark.parametrize("limit", [1, 50])
 def test_repeated_claims_on_long_queue_reuse_generic_plan(mesh_storage_url: str, limit: int) -> None:
     with psycopg.connect(mesh_storage_url, autocommit=True) as connection:

@@ -131,7 +131,7 @@ def test_bytes_values_round_trip_unchanged(uow: UnitOfWork, content: bytes) -> N
     assert {type(value) for value in found} == {bytes}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_message_content_of_100_mb_round_trips_unchanged(storage: MeshStorage) -> None:
     content = os.urandom(100_000_000)
     storage.run(lambda uow: uow.messages.store(Message(id="large", from_node="a", to_node="b", content=content)))

@@ -15,7 +15,8 @@ from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
 from tools.archives import RELEASES, MissingCommitError, extract_commit
 
-COMMIT, HEAD = [*RELEASES.values()][-1]
+*OLDER, PREVIOUS = RELEASES
+COMMIT, HEAD = RELEASES[PREVIOUS]
 PROGRAMS = Path(__file__).parent / "programs"
 
 
@@ -48,7 +49,9 @@ class Release:
         return process.returncode, said
 
 
-@pytest.fixture(scope="session", params=RELEASES)
+@pytest.fixture(
+    scope="session", params=[*OLDER, pytest.param(PREVIOUS, marks=pytest.mark.guarantee("previous release"))]
+)
 def version(request: pytest.FixtureRequest) -> str:
     """Return the version of each earlier release in turn."""
     return request.param

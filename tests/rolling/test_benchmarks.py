@@ -10,7 +10,7 @@ import pytest
 from tests.rolling.conftest import COMMIT, taken
 from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), needs_linux("the benchmarks read /proc")]
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(300), needs_linux("the benchmarks read /proc")]
 
 
 @pytest.fixture(autouse=True)

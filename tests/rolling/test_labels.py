@@ -20,7 +20,7 @@ with MeshStorage.open() as storage, storage.begin() as uow:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_release_without_labels_keeps_them(mesh_storage: MeshStorage, mesh_storage_url: str, tmp_path: Path) -> None:
     mesh_storage.nodes.add(Node(name="a", ip_address="::1", labels={"site": "ams"}))
     status, output = taken("0b23817", tmp_path / "release").run(mesh_storage_url, "-c", PROGRAM)

@@ -16,7 +16,7 @@ from tests.docs.conftest import DOCS, run
 from tests.rolling.conftest import PROGRAMS, Release, taken
 from tests.support.schema_helpers import execute, rows, server
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.heavy
 
 CONTRACT = {
     "0.1.0": [
@@ -153,7 +153,6 @@ def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "health")[0] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)  # This runs a whole suite.
 def test_previous_release_contract_tests_pass_on_current_schema(
     mesh_storage_url: str, release: Release, version: str

@@ -10,7 +10,7 @@ import pytest
 from mesh_storage import MeshStorage, schema
 from tests.rolling.conftest import PROGRAMS, Release
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
 
 LONGEST_S = 10.0
 """The longest allowed write on a busy machine. A migration blocks writers for `LOCK_TIMEOUT_MS` at a time."""

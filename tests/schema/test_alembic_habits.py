@@ -69,7 +69,6 @@ def test_naming_convention_accepts_unnamed_checks():
     assert checks[2].name == "racks_gap_check"
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("is_recreated", [False, True])
 def test_upgrade_restores_the_schema_after_drop_all(mesh_storage_url, is_recreated):
     tables = [table for name, table in Base.metadata.tables.items() if name in TABLES]
@@ -88,7 +87,6 @@ def test_dropping_some_tables_keeps_the_revision(mesh_storage_url):
     assert rows(mesh_storage_url, "TABLE mesh_revision") == [(schema.head(),)]
 
 
-@pytest.mark.extended
 def test_changed_foreign_key_is_detected_in_the_default_schema(mesh_storage_url, tmp_path):
     key = sa.ForeignKeyConstraint(["node_id"], [Node.id], name="racks_to_node")
     racks = sa.Table("racks", sa.MetaData(schema="public"), sa.Column("node_id", sa.Text), key)

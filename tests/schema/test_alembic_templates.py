@@ -6,9 +6,12 @@ import json
 import re
 import subprocess
 import sys
+from contextlib import chdir
+from itertools import product
 
 import pytest
 import sqlalchemy as sa
+from alembic import config
 
 from mesh_storage import schema
 from tests.support.schema_helpers import execute, rows
@@ -64,6 +67,7 @@ class Rack(SQLModel, table=True):
 metadata = SQLModel.metadata
 """,
 }
+MAIN_CASE, *OTHER_CASES = product(["generic", "async", "pyproject", "pyproject_async"], MODELS)
 OUR_ENVIRONMENT = """
 from alembic import context
 
@@ -126,7 +130,8 @@ def run_commands(directory, url, template, models, *, is_plain):
     """Set up a project as its template advises, and return the state after each command."""
     directory.mkdir()
     (directory / "application.py").write_text(MODELS[models])
-    run(directory, "-m", "alembic", "init", "--template", template, "migrations")
+    with chdir(directory):
+        config.main(["--raiseerr", "init", "--template", template, "migrations"])
     address = sa.make_url(url).set(drivername="postgresql+asyncpg" if "async" in template else "postgresql+psycopg")
     option = address.render_as_string(hide_password=False).replace("%", "%%")
     replace(directory / "alembic.ini", "^sqlalchemy.url = .*", f"sqlalchemy.url = {option}")
@@ -145,9 +150,10 @@ def run_commands(directory, url, template, models, *, is_plain):
     return results
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("models", MODELS)
-@pytest.mark.parametrize("template", ["generic", "async", "pyproject", "pyproject_async"])
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("template", "models"), [pytest.param(*MAIN_CASE, marks=pytest.mark.guarantee("migrations")), *OTHER_CASES]
+)
 def test_run_migrations_works_like_the_plain_environment(mesh_storage_databases, tmp_path, template, models):
     with mesh_storage_databases.fresh() as plain_url, mesh_storage_databases.fresh() as url:
         expected = run_commands(tmp_path / "plain", plain_url, template, models, is_plain=True)

@@ -27,8 +27,6 @@ from tests.support.platforms import IS_POSIX
 from tests.support.processes import ROOT
 from tests.support.schema_helpers import check, downgrade, execute, new_role, rows, run_alembic, server
 
-pytestmark = pytest.mark.slow
-
 # The example from docs/deploying.md, which creates the application's environment.
 DOCUMENT = (ROOT / "docs" / "deploying.md").read_text()
 EXAMPLE = re.search(r"^```console\n(alembic init migrations.*?)^```", DOCUMENT, re.MULTILINE | re.DOTALL)
@@ -136,6 +134,7 @@ def service(mesh_storage_databases: Databases, tmp_path_factory: pytest.TempPath
     return made
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "order",
     [
@@ -165,6 +164,7 @@ def test_application_and_library_migrations_can_run_in_any_order(url: str, servi
     assert rows(url, "SELECT FROM alerts") == []
 
 
+@pytest.mark.heavy
 def test_application_and_library_schemas_downgrade_independently(url: str, service: Path) -> None:
     schema.upgrade(url)
     run(service, url, "alembic upgrade head && alembic downgrade base")
@@ -177,6 +177,7 @@ def test_application_and_library_schemas_downgrade_independently(url: str, servi
     assert rows(url, "SELECT FROM operators") == []
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "by", ["alembic upgrade head", f"python -c '{ON_A_CONNECTION}'"], ids=["command", "connection"]
 )
@@ -189,6 +190,7 @@ def test_concurrent_application_upgrades_apply_each_revision_once(
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
+@pytest.mark.heavy
 def test_custom_alembic_env_can_use_include_object_filter(mesh_storage_url: str, service: Path, tmp_path: Path) -> None:
     shutil.copytree(service, tmp_path, dirs_exist_ok=True)
     (tmp_path / "migrations" / "env.py").write_text(FORMER_ENVIRONMENT)
@@ -196,6 +198,7 @@ def test_custom_alembic_env_can_use_include_object_filter(mesh_storage_url: str,
     assert "No new upgrade operations" in run(tmp_path, mesh_storage_url, "alembic upgrade head && alembic check")
 
 
+@pytest.mark.heavy
 def test_mesh_storage_prepare_fixture_creates_application_tables_for_tests(service: Path, tmp_path: Path) -> None:
     assert CONFTEST is not None
     shutil.copytree(service, tmp_path, dirs_exist_ok=True)
@@ -251,6 +254,7 @@ def to_former(url: str, *theirs: str) -> None:
     execute(url, *(f"INSERT INTO alembic_version VALUES ('{revision}')" for revision in theirs))
 
 
+@pytest.mark.heavy
 def test_downgrade_leaves_application_alembic_version_table_untouched(url: str) -> None:
     schema.upgrade(url)
     execute(url, "CREATE TABLE alembic_version (version_num text)", "INSERT INTO alembic_version VALUES ('x')")
@@ -258,6 +262,7 @@ def test_downgrade_leaves_application_alembic_version_table_untouched(url: str) 
     assert (rows(url, OURS), rows(url, THEIRS)) == ([("0009",)], [("x",)])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("revision", schema.revisions()[:9])
 @pytest.mark.parametrize("theirs", [(), ("9999", "abc")], ids=["alone", "beside theirs"])
 def test_upgrade_moves_library_revision_out_of_alembic_version_table(
@@ -276,6 +281,7 @@ def test_upgrade_moves_library_revision_out_of_alembic_version_table(
         assert rows(url, "SELECT to_regclass('alembic_version')") == [(None,)]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("theirs", [(), ("a1b2c3",)], ids=["alone", "shared"])
 def test_upgrade_preserves_read_grants_on_version_table(url: str, theirs: tuple[str, ...]) -> None:
     schema.upgrade(url)
@@ -290,6 +296,7 @@ def test_upgrade_preserves_read_grants_on_version_table(url: str, theirs: tuple[
         assert found == [(True,), (True,)]
 
 
+@pytest.mark.heavy
 def test_upgrade_ignores_application_revision_with_same_id_as_library_revision(url: str, service: Path) -> None:
     run(service, url, "alembic stamp 0001")
     with psycopg.connect(url) as connection:
@@ -320,6 +327,7 @@ def test_upgrade_and_open_reject_ambiguous_library_revisions(url: str, table: st
     assert rows(url, f"SELECT version_num FROM {table} ORDER BY 1") == [("0007",), ("0008",)]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("theirs", [(), ("a1b2c3",)], ids=["alone", "shared"])
 def test_concurrent_upgrades_migrate_old_version_table_safely(url: str, theirs: tuple[str, ...]) -> None:
     schema.upgrade(url, "0004")
@@ -332,6 +340,7 @@ def test_concurrent_upgrades_migrate_old_version_table_safely(url: str, theirs: 
     assert rows(url, OURS) == [(schema.head(),)]
 
 
+@pytest.mark.heavy
 def test_upgrade_waits_for_running_application_migration(url: str) -> None:
     schema.upgrade(url)
     to_former(url, "a1b2c3")
@@ -356,6 +365,7 @@ def test_upgrade_reports_version_table_in_wrong_schema_with_fix(legacy_url: str)
     schema.upgrade(url)
 
 
+@pytest.mark.heavy
 def test_backup_and_restore_leave_application_alembic_revision_untouched(
     url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:

@@ -15,8 +15,6 @@ from tests.schema.alembic_environment import Environment
 from tests.schema.documented_roles import MIGRATOR, READER, SERVICE, As, grant, privileges
 from tests.support.schema_helpers import Connection, execute, new_role
 
-pytestmark = pytest.mark.slow
-
 WRITES = {"SELECT", "INSERT", "UPDATE", "DELETE"}
 SITES = "op.create_table('sites', sa.Column('id', sa.Integer, primary_key=True))"
 LATER = """op.execute('''
@@ -40,6 +38,7 @@ def environment(tmp_path: Path, admin: Connection) -> Environment:
     return made
 
 
+@pytest.mark.heavy
 def test_new_application_tables_get_same_grants_as_existing_tables(
     admin: Connection, log_in: As, environment: Environment
 ) -> None:
@@ -93,6 +92,7 @@ def test_application_table_without_model_is_granted_automatically(
     assert "all_sites" not in privileges(admin, READER), "a view may be there to hide something"
 
 
+@pytest.mark.heavy
 def test_automatic_grants_skip_first_tables_when_several_service_roles_exist(
     admin: Connection, log_in: As, environment: Environment
 ) -> None:
@@ -107,6 +107,7 @@ def test_automatic_grants_skip_first_tables_when_several_service_roles_exist(
         assert privileges(admin, another).keys() & {"sites", "events"} == set()
 
 
+@pytest.mark.heavy
 def test_grants_revokes_excess_privileges_on_application_tables(
     admin: Connection, log_in: As, environment: Environment
 ) -> None:

@@ -105,7 +105,6 @@ QUICK = settings(
 )
 
 
-@pytest.mark.extended
 @QUICK
 @example(place=("keyword", "t"), columns=["execute"], value="a")
 @example(place=("keywords", "t"), columns=["begin", "loop", 'a"b'], value="a")
@@ -356,7 +355,6 @@ def test_health_detects_and_repair_restores_missing_watch_triggers(
     assert changed(mesh_storage, cursor, "sites", "places").keys() == {"2", "3"}
 
 
-@pytest.mark.extended
 def test_watched_table_stays_writable_after_downgrade_removes_watch_support(mesh_storage_url: str) -> None:
     execute(mesh_storage_url, "CREATE TABLE sites (id int PRIMARY KEY)")
     watch(mesh_storage_url, "sites")
@@ -371,7 +369,6 @@ def test_watched_table_stays_writable_after_downgrade_removes_watch_support(mesh
         assert changed(storage, None, "sites").keys() == {"1"}
 
 
-@pytest.mark.extended
 def test_watch_triggers_survive_backup_and_restore(
     mesh_storage: MeshStorage, mesh_storage_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:

@@ -30,8 +30,6 @@ from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.pgbouncer import pgbouncer
 from tests.support.schema_helpers import acting_as, check, execute, new_role, rows
 
-pytestmark = pytest.mark.slow
-
 ALERTS = "op.create_table('alerts', sa.Column('node_id', sa.Text, sa.ForeignKey('nodes.node_id')))"
 LIBRARY_TABLES = "SELECT relname FROM pg_class WHERE relname LIKE 'mesh%'"
 SETTINGS = "SELECT name, setting FROM pg_settings WHERE strpos(name, '.') = 0 ORDER BY name"
@@ -59,6 +57,7 @@ def connected(url: str, mode: str) -> Iterator[sqlalchemy.Connection]:
         yield connection
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("revision", [None, "0009", "0022"])
 def test_application_upgrade_deploys_missing_or_outdated_library_schema(
     url: str, environment: Environment, revision: str | None
@@ -84,6 +83,7 @@ def test_application_upgrade_adopts_legacy_go_database(legacy_url: str, tmp_path
     MeshStorage.open(legacy_url).close()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("mode", ["idle", "transaction", "autocommit", "autocommit transaction"])
 def test_upgrade_restores_state_of_caller_supplied_connection(
     legacy_url: str, environment: Environment, mode: str

@@ -17,8 +17,6 @@ from mesh_storage.models import Base, table_names
 from tests.schema import legacy
 from tests.support.schema_helpers import execute, rows
 
-pytestmark = pytest.mark.slow
-
 TARGETS = {
     "our Base": "from mesh_storage.models import Base\ntarget_metadata = Base.metadata",
     "its own": "import sqlalchemy\nimport mesh_storage.models\ntarget_metadata = sqlalchemy.MetaData()",
@@ -61,6 +59,7 @@ def compared(url: str, directory: Path, target: str, first: str = "") -> str:
     return process.stdout + process.stderr
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("target", TARGETS)
 def test_autogenerate_ignores_library_and_extension_objects(mesh_storage_url: str, tmp_path: Path, target: str) -> None:
     execute(
@@ -119,6 +118,7 @@ def test_upgrade_adopts_library_tables_without_recorded_revision(url: str, mesh_
         uow.state.put("kept", b"")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "dropped", [table_names.LOG, table_names.EPOCH, f"{table_names.LOG}, {table_names.REVISION_TABLE}"]
 )

@@ -19,8 +19,6 @@ from mesh_storage import schema
 from tests.support.platforms import needs_posix
 from tests.support.schema_helpers import rows
 
-pytestmark = pytest.mark.slow
-
 WRITERS, HOLD_S = 8, 0.15
 WITHIN_S = 60
 """The time limit for applying, or reverting, all revisions."""
@@ -88,6 +86,7 @@ class Writers:
                 self.written = sum(each.result() for each in running)
 
 
+@pytest.mark.heavy
 @needs_posix("its time limits, which Wine exceeds")
 def test_migrations_block_concurrent_writers_for_less_than_one_second(url: str) -> None:
     """Run this test with `-rP` to see the measurements."""

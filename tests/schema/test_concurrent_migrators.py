@@ -31,8 +31,6 @@ from tests.support.platforms import needs_posix
 from tests.support.processes import eventually, start_alembic
 from tests.support.schema_helpers import acting_as, downgrade, execute, new_role, preset, rows, run_alembic, server
 
-pytestmark = pytest.mark.slow
-
 EVERY = int(os.environ.get("KILL_EVERY", "24"))
 """The number of statements between the points at which a migration is killed. `make test-all` uses 12."""
 INSERT = "INSERT INTO mesh_state (key, value) VALUES ('held', '')"
@@ -62,6 +60,7 @@ def at_head(url: str) -> None:
     assert invalid(url) == []
 
 
+@pytest.mark.heavy
 def test_only_one_of_five_concurrent_upgrades_applies_migrations(legacy_url: str) -> None:
     before = legacy.rows(legacy_url)
     with ThreadPoolExecutor(5) as threads:
@@ -83,6 +82,7 @@ def test_upgrade_times_out_waiting_for_migration_lock(legacy_url: str, monkeypat
         schema.upgrade(legacy_url)
 
 
+@pytest.mark.heavy
 def test_upgrade_times_out_on_table_lock_and_names_blocking_session(
     legacy_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +99,7 @@ def test_upgrade_times_out_on_table_lock_and_names_blocking_session(
     at_head(legacy_url)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("revision", "table"), [("0010", "mesh_runtime_config"), ("0004", "nodes"), ("0003", "routes"), ("0001", "mesh")]
 )
@@ -138,11 +139,19 @@ def run_until(url: str, statement: int, when: str, seen: Any) -> None:
     schema.upgrade(url)
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("when", "first"), [("before", 1), ("after", 7)])
+@pytest.mark.parametrize(
+    ("when", "first", "step"),
+    [
+        ("before", 1, EVERY),
+        ("after", 7, EVERY),
+        pytest.param("after", 100, 250, marks=pytest.mark.guarantee("killed migration")),
+    ],
+)
 @needs_posix("fork and SIGKILL")
 def test_upgrade_completes_after_previous_attempt_was_killed_at_any_statement(
-    mesh_storage_databases: Databases, when: str, first: int
+    mesh_storage_databases: Databases, when: str, first: int, step: int
 ) -> None:
     """Killing before a statement covers the gap between revisions. Killing after one covers uncommitted work."""
     stopped_at = set()
@@ -168,11 +177,13 @@ def test_upgrade_completes_after_previous_attempt_was_killed_at_any_statement(
 
     statements = migrate(0)
     assert statements > 60
-    for statement in range(first, statements + 1, EVERY):
+    for statement in range(first, statements + 1, step):
         assert migrate(statement) == statement
-    assert len(stopped_at) > len(schema.revisions()) // 2
+    assert len(stopped_at) > (len(schema.revisions()) // 2 if step == EVERY else 2)
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("killed migration")
 def test_upgrade_rebuilds_invalid_index_left_by_killed_migration(legacy_url: str) -> None:
     before = legacy.rows(legacy_url)
     schema.upgrade(legacy_url, "0006")
@@ -193,6 +204,7 @@ def test_upgrade_rebuilds_invalid_index_left_by_killed_migration(legacy_url: str
     assert legacy.rows(legacy_url) == before
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("superuser", [True, False])
 def test_index_migration_fails_on_old_transaction_and_waits_for_recent_one(
     legacy_url: str, monkeypatch: pytest.MonkeyPatch, superuser: bool
@@ -219,6 +231,7 @@ def test_index_migration_fails_on_old_transaction_and_waits_for_recent_one(
     at_head(legacy_url)
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(not SYSTEM_15.exists(), reason="PostgreSQL 15 is not there")
 @pytest.mark.parametrize(("revision", "statement"), [(None, "UPDATE mesh SET allow_join = true"), ("0006", INSERT)])
 def test_upgrade_fails_fast_and_names_blocking_prepared_transaction(revision: str | None, statement: str) -> None:
@@ -244,6 +257,7 @@ def test_upgrade_fails_fast_and_names_blocking_prepared_transaction(revision: st
         execute(url, "ROLLBACK PREPARED 'harmless'")
 
 
+@pytest.mark.timing
 def test_slow_lock_holder_query_does_not_abort_upgrade(mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout that limits how long other sessions are blocked applies only to acquiring the lock."""
     downgrade(mesh_storage_url, "0015")
@@ -267,6 +281,7 @@ def any_transaction_age(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ops, "OLD_TRANSACTION_S", 300)
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("any_transaction_age")
 @pytest.mark.parametrize("where", WAITS)
 def test_upgrade_reports_terminated_backend_as_unavailable_error(legacy_url: str, where: str) -> None:
@@ -305,6 +320,7 @@ def ready_to_upgrade(url: str) -> Iterator[subprocess.Popen[str]]:
         yield command
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("unmeasured")
 @pytest.mark.parametrize("where", WAITS)
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
@@ -326,6 +342,7 @@ def test_upgrade_command_exits_cleanly_on_sigterm_and_sigint(
     schema.upgrade(legacy_url)
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("any_transaction_age")
 def test_upgrade_ignores_database_level_timeouts(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0006")

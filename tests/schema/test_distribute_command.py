@@ -358,7 +358,6 @@ def test_distribute_does_not_map_index_name_clash_to_already_exists_error(mesh_s
     assert isinstance(caught.value.__cause__, psycopg.Error)
 
 
-@pytest.mark.extended
 def test_backup_and_restore_reject_fully_or_partly_distributed_database(
     mesh_storage_url: str, storage: MeshStorage, citus: Citus, tmp_path: Path
 ) -> None:

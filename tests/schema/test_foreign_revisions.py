@@ -18,7 +18,6 @@ def test_documented_script_location_works_in_a_checkout_but_creates_no_revision(
         command.revision(config, "add orders")
 
 
-@pytest.mark.extended
 @pytest.mark.one_server
 @pytest.mark.parametrize(("base", "foreign"), [("0028", "001f00000000"), ("0036", "7be41c09d2aa"), (None, "orders")])
 def test_foreign_revision_is_reported_and_repaired(storage, raw, base, foreign):

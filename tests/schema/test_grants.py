@@ -30,8 +30,6 @@ from tests.support.platforms import CAN_VERIFY
 from tests.support.repository_calls import NODE, fill
 from tests.support.schema_helpers import Connection, downgrade, execute, new_role, server
 
-pytestmark = pytest.mark.slow
-
 
 def use(url: str) -> None:
     """Check that no privilege is missing, then write and delete rows as a service would, and roll back."""
@@ -47,6 +45,7 @@ def use(url: str) -> None:
             uow.routing_table.replace_all({})
 
 
+@pytest.mark.heavy
 def test_role_privileges_survive_downgrade_and_upgrade(log_in: As, tmp_path: Path) -> None:
     grant(log_in)
     use(log_in(SERVICE))
@@ -57,6 +56,7 @@ def test_role_privileges_survive_downgrade_and_upgrade(log_in: As, tmp_path: Pat
     assert "mesh_consensus_log_stale" in made.rows
 
 
+@pytest.mark.heavy
 def test_downgrade_warns_only_about_grants_that_upgrade_cannot_restore(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -76,6 +76,7 @@ def test_downgrade_warns_only_about_grants_that_upgrade_cannot_restore(
     assert (privileges(admin, SERVICE), privileges(admin, READER)) == before
 
 
+@pytest.mark.heavy
 def test_grants_revokes_excess_privileges_on_library_tables(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -93,6 +94,7 @@ def test_grants_revokes_excess_privileges_on_library_tables(
     assert "REVOKE" in caplog.text
 
 
+@pytest.mark.heavy
 def test_grants_reports_excess_privileges_granted_to_public(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -106,6 +108,7 @@ def test_grants_reports_excess_privileges_granted_to_public(
         assert vars(record)["privileges"] == ["TRUNCATE ON public.routes", "CREATE ON the schema"]
 
 
+@pytest.mark.heavy
 def test_grants_reports_excess_privileges_reachable_through_set_role(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -122,6 +125,7 @@ def test_grants_reports_excess_privileges_reachable_through_set_role(
     assert vars(record)["privileges"] == [f"TRUNCATE{maintain} ON public.nodes", "CREATE ON the schema"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "is_reported"),
     [
@@ -150,6 +154,7 @@ def test_grants_warns_about_privileges_reachable_through_admin_option(
     assert [vars(record)["privileges"] for record in caplog.records] == expected
 
 
+@pytest.mark.heavy
 def test_grants_warns_about_createrole_before_postgresql_16(
     admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -184,6 +189,7 @@ def test_grants_removes_old_default_privileges_and_reports_unrelated_tables(
     assert admin.execute("SELECT count(*) FROM pg_default_acl").fetchone() == (0,)
 
 
+@pytest.mark.heavy
 def test_grants_lets_service_write_and_reader_dump_application_tables(
     admin: Connection, log_in: As, alerts: Table
 ) -> None:
@@ -199,6 +205,7 @@ def test_grants_lets_service_write_and_reader_dump_application_tables(
         schema.grants(log_in(MIGRATOR), service=SERVICE, tables=["alarms", "alerts"])
 
 
+@pytest.mark.heavy
 def test_grants_skips_application_tables_owned_by_service_role(admin: Connection, log_in: As, alerts: Table) -> None:
     admin.execute(f"CREATE TABLE alerts (node_id text); ALTER TABLE alerts OWNER TO {SERVICE}".encode())
     grant(log_in)
@@ -206,6 +213,7 @@ def test_grants_skips_application_tables_owned_by_service_role(admin: Connection
         uow.session.execute(alerts.insert().values(node_id="a"))
 
 
+@pytest.mark.heavy
 def test_service_role_can_run_maintain_unless_maintainer_is_configured(log_in: As) -> None:
     grant(log_in)
     for maintainer in (SERVICE, READER):
@@ -222,6 +230,7 @@ def test_service_role_can_run_maintain_unless_maintainer_is_configured(log_in: A
         storage.maintain()
 
 
+@pytest.mark.heavy
 def test_grants_fails_when_migrator_cannot_grant_schema_usage(admin: Connection, log_in: As) -> None:
     admin.execute(f"REVOKE USAGE ON SCHEMA public FROM PUBLIC, {SERVICE}".encode())
     with pytest.raises(ConfigurationError, match=f"{SERVICE} would still lack USAGE ON the schema"):
@@ -232,6 +241,7 @@ def test_grants_fails_when_migrator_cannot_grant_schema_usage(admin: Connection,
     use(log_in(SERVICE))
 
 
+@pytest.mark.heavy
 def test_grants_rejects_invalid_or_missing_roles(url: str) -> None:
     with pytest.raises(SchemaMismatchError):
         schema.grants(url, service="anybody")
@@ -247,6 +257,7 @@ def test_grants_rejects_invalid_or_missing_roles(url: str) -> None:
             schema.grants(url, reader="No Body", apply=apply)
 
 
+@pytest.mark.heavy
 def test_grants_rejects_role_that_owns_library_tables(admin: Connection, log_in: As) -> None:
     with pytest.raises(ConfigurationError, match=f"{MIGRATOR} owns the tables"):
         schema.grants(log_in(MIGRATOR), service=MIGRATOR, apply=True)
@@ -257,6 +268,7 @@ def test_grants_rejects_role_that_owns_library_tables(admin: Connection, log_in:
     use(log_in(MIGRATOR))
 
 
+@pytest.mark.heavy
 def test_roles_command_output_matches_documentation(
     admin: Connection, log_in: As, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -276,6 +288,7 @@ def test_roles_command_output_matches_documentation(
     assert main(["roles"]) == Exit.FAILED
 
 
+@pytest.mark.heavy
 def test_row_level_security_policies_are_enforced_and_survive_migrations(
     admin: Connection, log_in: As, tmp_path: Path
 ) -> None:
@@ -324,6 +337,7 @@ def test_health_lists_missing_privileges_of_current_role(
     assert main(["health"]) == Exit.CONFIGURATION
 
 
+@pytest.mark.heavy
 def test_service_and_reader_roles_are_denied_operations_beyond_their_grants(log_in: As) -> None:
     grant(log_in)
     downgrade(log_in(MIGRATOR), "0006")
@@ -340,6 +354,7 @@ def test_service_and_reader_roles_are_denied_operations_beyond_their_grants(log_
             execute(log_in(role), statement)
 
 
+@pytest.mark.heavy
 def test_downgrade_logs_grants_that_it_drops(admin: Connection, log_in: As, caplog: pytest.LogCaptureFixture) -> None:
     grant(log_in)
     stale = f"GRANT SELECT ON mesh_consensus_log_stale TO {READER} WITH GRANT OPTION"

@@ -23,8 +23,6 @@ from tests.support.processes import eventually
 from tests.support.roles import Service
 from tests.support.schema_helpers import changed, cursor_of, execute
 
-pytestmark = pytest.mark.slow
-
 OPTIONS = ("-c", "wal_level=logical", "-c", "listen_addresses=127.0.0.1", "-c", "wal_retrieve_retry_interval=100ms")
 
 
@@ -82,6 +80,7 @@ def assert_received(storage: MeshStorage, *names: str) -> None:
     assert seen == [*names]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("made_by", ["pg_dump", "upgrade"])
 def test_logical_replica_can_take_over_without_reusing_versions(
     servers: tuple[PostgresServer, PostgresServer], programs: Path, made_by: str

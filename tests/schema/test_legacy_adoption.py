@@ -19,8 +19,6 @@ from tests.schema import legacy
 from tests.support.processes import eventually
 from tests.support.schema_helpers import check, downgrade, execute, preset, rows
 
-pytestmark = pytest.mark.slow
-
 # Selects the file nodes and TOAST tables of all tables. A changed value means that the table was rewritten.
 FILES = """
     SELECT oid::regclass::text, relfilenode, reltoastrelid FROM pg_class
@@ -29,6 +27,8 @@ FILES = """
 STALE = "SELECT term, index, entry FROM mesh_consensus_log_stale ORDER BY index, term, set_aside_at"
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("adoption")
 def test_legacy_data_survives_upgrade_to_head_and_downgrade_to_base(legacy_url: str) -> None:
     before, files = (legacy.rows(legacy_url), legacy.others(legacy_url)), rows(legacy_url, FILES)
     structure = legacy.structure(legacy_url)
@@ -47,6 +47,7 @@ def test_legacy_data_survives_upgrade_to_head_and_downgrade_to_base(legacy_url: 
     assert (legacy.rows(legacy_url), legacy.others(legacy_url)) == before
 
 
+@pytest.mark.heavy
 def test_legacy_schema_is_restored_after_repeated_upgrades_and_downgrades(legacy_url: str) -> None:
     structure = legacy.structure(legacy_url)
     schema.upgrade(legacy_url)
@@ -59,6 +60,7 @@ def test_legacy_schema_is_restored_after_repeated_upgrades_and_downgrades(legacy
     ] == structure
 
 
+@pytest.mark.heavy
 def test_adopted_database_has_same_indexes_and_constraints_as_fresh_database(
     legacy_url: str, mesh_storage_url: str
 ) -> None:
@@ -76,6 +78,8 @@ def test_adopted_database_has_same_indexes_and_constraints_as_fresh_database(
     assert {row[2] for row in adopted - new if row[1] in Base.metadata.tables} == {"nodes_region_id_fkey"}
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("adoption")
 def test_legacy_go_statements_work_at_every_revision(legacy_url: str) -> None:
     with psycopg.connect(legacy_url, autocommit=True) as connection:
         for number, revision in enumerate(schema.revisions()):
@@ -85,6 +89,8 @@ def test_legacy_go_statements_work_at_every_revision(legacy_url: str) -> None:
                     assert connection.execute(sql.encode(), parameters).rowcount > 0, (revision, sql)
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("adoption")
 def test_upgrade_treats_naive_legacy_timestamps_as_utc(legacy_url: str) -> None:
     preset(legacy_url, "timezone", "Asia/Tokyo")
     schema.upgrade(f"{legacy_url}&options=-c%20timezone%3DAmerica/New_York")
@@ -93,6 +99,8 @@ def test_upgrade_treats_naive_legacy_timestamps_as_utc(legacy_url: str) -> None:
     assert mesh.created == mesh.updated == datetime(2024, 10, 27, 2, 30, 0, 123456, tzinfo=UTC)
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("adoption")
 def test_repositories_work_on_adopted_legacy_database(legacy_url: str) -> None:
     schema.upgrade(legacy_url)
     with MeshStorage.open(legacy_url) as storage:
@@ -122,6 +130,7 @@ def test_upgrade_renames_legacy_constraints_to_standard_names(legacy_url: str) -
     assert names.isdisjoint(theirs for _, theirs in renamed.values())
 
 
+@pytest.mark.heavy
 def test_adoption_with_missing_legacy_index_does_not_block_on_writers(legacy_url: str) -> None:
     execute(legacy_url, "DROP INDEX idx_mesh_messages_timestamp")
     with psycopg.connect(legacy_url) as writer:
@@ -132,6 +141,7 @@ def test_adoption_with_missing_legacy_index_does_not_block_on_writers(legacy_url
     assert not [name for name in legacy.names(legacy_url, "index") if name.startswith("idx_")]
 
 
+@pytest.mark.heavy
 def test_upgrade_adopts_legacy_database_with_missing_tables(legacy_url: str) -> None:
     execute(legacy_url, "DROP TABLE mesh_runtime_config, mesh_state, routes")
     messages = "SELECT id, from_node, to_node, content, timestamp, created_at FROM mesh_messages ORDER BY id"
@@ -141,6 +151,7 @@ def test_upgrade_adopts_legacy_database_with_missing_tables(legacy_url: str) -> 
     assert rows(legacy_url, messages) == before
 
 
+@pytest.mark.heavy
 def test_migrations_preserve_custom_autovacuum_parameters(legacy_url: str) -> None:
     options = "SELECT unnest(reloptions) FROM pg_class WHERE oid = 'mesh_messages'::regclass ORDER BY 1"
     theirs = [("autovacuum_vacuum_scale_factor=0.3",), ("fillfactor=95",)]
@@ -151,6 +162,7 @@ def test_migrations_preserve_custom_autovacuum_parameters(legacy_url: str) -> No
     assert rows(legacy_url, options) == theirs
 
 
+@pytest.mark.heavy
 def test_upgrade_archives_duplicate_log_entries_inserted_during_index_build(legacy_url: str) -> None:
     building = """
         SELECT FROM pg_stat_progress_create_index WHERE relid = 'mesh_consensus_log'::regclass
@@ -175,6 +187,7 @@ def test_upgrade_archives_duplicate_log_entries_inserted_during_index_build(lega
         assert uow.consensus_log.get(9).term == 7
 
 
+@pytest.mark.heavy
 def test_rerun_upgrade_archives_reinserted_stale_log_entry(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0009")
     execute(
@@ -238,6 +251,7 @@ def beside(url: str, first: int, work: Callable[[], object]) -> tuple[int, list[
     return sum(rounds), [max(times) for times in zip(*longest, strict=True)]
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_upgrade_of_large_legacy_table_does_not_stall_writers(legacy_url: str) -> None:
     total = "SELECT count(*), sum(hashtext((id, from_node, to_node, content, timestamp, created_at)::text))"
@@ -259,6 +273,7 @@ def test_upgrade_of_large_legacy_table_does_not_stall_writers(legacy_url: str) -
     assert rows(legacy_url, logged) == [(earlier + later,)]
 
 
+@pytest.mark.heavy
 def test_upgrade_waiting_for_long_transaction_does_not_block_other_writers(
     legacy_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

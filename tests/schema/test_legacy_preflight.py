@@ -16,8 +16,6 @@ from mesh_storage.schema.migrations import legacy_preflight
 from tests.schema import legacy
 from tests.support.schema_helpers import acting_as, downgrade, execute, new_role, rows, run_alembic
 
-pytestmark = pytest.mark.slow
-
 NODE, OTHER = legacy.ulid("node", 0), legacy.ulid("ab", 1)
 REFUSED: dict[str, dict[str, object]] = {
     "mesh": {"mesh_id": "mesh-1", "mesh_name": "", "status": "active"},
@@ -94,6 +92,7 @@ def test_preflight_test_data_covers_every_check_constraint() -> None:
     }
 
 
+@pytest.mark.heavy
 def test_preflight_truncates_long_list_of_invalid_rows(legacy_url: str) -> None:
     many = "SELECT 'bad-' || n, '', 'b', '', 1 FROM generate_series(1, 1000) AS n"
     execute(legacy_url, f"INSERT INTO mesh_messages {many}")
@@ -243,6 +242,7 @@ def test_preflight_accepts_and_preserves_harmless_user_objects(legacy_url: str, 
     assert not legacy.exists(legacy_url, "mesh_storage_trial")
 
 
+@pytest.mark.heavy
 def test_upgrade_reuses_existing_indexes_and_rebuilds_invalid_index(legacy_url: str) -> None:
     execute(
         legacy_url,
@@ -269,6 +269,7 @@ def test_preflight_reports_index_name_conflict_at_later_revision(legacy_url: str
     assert rows(legacy_url, "SELECT version_num FROM mesh_revision") == [("0006",)]
 
 
+@pytest.mark.heavy
 def test_upgrade_reports_invalid_row_inserted_after_preflight(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     check = legacy_preflight.check
 
@@ -287,6 +288,7 @@ def test_upgrade_reports_invalid_row_inserted_after_preflight(legacy_url: str, m
     assert rows(legacy_url, "SELECT value FROM mesh_state WHERE key = 'late'") == [(b"late",)]
 
 
+@pytest.mark.heavy
 def test_preflight_blocks_only_upgrade_and_not_other_alembic_commands(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0003")
     execute(legacy_url, "INSERT INTO mesh_state VALUES ('', '')")

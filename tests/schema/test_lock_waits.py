@@ -19,8 +19,6 @@ from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.processes import ROOT, eventually
 from tests.support.schema_helpers import execute, rows
 
-pytestmark = pytest.mark.slow
-
 WAITING = "SELECT FROM pg_locks WHERE relation = 'sites'::regclass AND NOT granted"
 ADD_COLUMN = "ALTER TABLE sites ADD name text"
 BUILD_INDEX = "CREATE INDEX CONCURRENTLY sites_id_idx ON sites (id)"
@@ -136,6 +134,7 @@ def first_migrator(environment: Environment, url: str) -> Iterator[subprocess.Po
                 process.kill()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("mode", ["url", "connection", "transaction"])
 def test_second_migrator_waits_for_a_concurrent_index_build(
     mesh_storage_url: str, environment: Environment, mode: str
@@ -150,6 +149,7 @@ def test_second_migrator_waits_for_a_concurrent_index_build(
     assert rows(mesh_storage_url, "SELECT version_num FROM alembic_version") == [("0001",)]
 
 
+@pytest.mark.heavy
 def test_second_migrator_aborts_when_index_build_waits_for_its_snapshot(
     mesh_storage_url: str, environment: Environment
 ) -> None:

@@ -22,9 +22,9 @@ from mesh_storage.testing import Databases
 from tests.schema import legacy
 from tests.support.schema_helpers import as_user, check, downgrade, execute, rows, run_alembic, server
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.heavy
+@pytest.mark.guarantee("migrations")
 def test_alembic_commands_need_only_database_url(url: str) -> None:
     run_alembic(url, "upgrade", "head")
     assert "No new upgrade operations" in run_alembic(url, "check")
@@ -34,6 +34,8 @@ def test_alembic_commands_need_only_database_url(url: str) -> None:
     run_alembic(url, "upgrade", "head")
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("migrations")
 def test_offline_sql_script_creates_same_schema_as_online_upgrade(url: str, mesh_storage_url: str) -> None:
     script = run_alembic(url, "upgrade", "head", "--sql")
     with psycopg.connect(url, autocommit=True) as connection:
@@ -59,11 +61,13 @@ def go_through_every_step(url: str) -> None:
     check(url)
 
 
+@pytest.mark.heavy
 def test_each_upgrade_and_downgrade_step_preserves_legacy_rows(legacy_url: str) -> None:
     schema.upgrade(legacy_url, "0001")
     go_through_every_step(legacy_url)
 
 
+@pytest.mark.heavy
 def test_each_upgrade_and_downgrade_step_preserves_rows_in_fresh_database(url: str, mesh_storage_url: str) -> None:
     schema.upgrade(url, "0001")
     ids = {"nodes": "node", "mesh": "mesh", "routes": "route"}
@@ -81,6 +85,7 @@ def test_each_upgrade_and_downgrade_step_preserves_rows_in_fresh_database(url: s
     assert {*legacy.structure(mesh_storage_url)} <= {*legacy.structure(url)}
 
 
+@pytest.mark.heavy
 def test_threads_can_upgrade_separate_databases_concurrently(
     mesh_storage_databases: Databases, mesh_storage_url: str
 ) -> None:
@@ -96,6 +101,7 @@ def test_threads_can_upgrade_separate_databases_concurrently(
         assert [legacy.structure(url) for url in urls] == [legacy.structure(mesh_storage_url)] * 4
 
 
+@pytest.mark.heavy
 def test_restore_creates_the_triggers_of_each_revision(mesh_storage_databases) -> None:
     definitions = """
         SELECT concat(pg_get_functiondef(oid), proacl) FROM pg_proc
@@ -189,6 +195,7 @@ def assert_closed(owner_url: str) -> None:
         assert other.execute("DELETE FROM mesh_state RETURNING version > 1").fetchone() == (True,)
 
 
+@pytest.mark.heavy
 def test_only_owner_can_execute_security_definer_functions(owner_url: str) -> None:
     schema.upgrade(owner_url)
     assert_closed(owner_url)
@@ -198,6 +205,7 @@ def test_only_owner_can_execute_security_definer_functions(owner_url: str) -> No
         assert_closed(owner_url)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("revision", ["0009", "0010", "0014"])
 def test_restore_of_old_backup_revokes_execute_on_trigger_functions(
     owner_url: str, tmp_path: Path, revision: str
@@ -213,6 +221,7 @@ def test_restore_of_old_backup_revokes_execute_on_trigger_functions(
     assert_closed(owner_url)
 
 
+@pytest.mark.heavy
 def test_upgrade_error_gives_fix_for_function_with_wrong_owner(owner_url: str) -> None:
     schema.upgrade(owner_url, "0014")
     admin = owner_url.replace(f"{OWNER}:hush@", "postgres@")
@@ -224,6 +233,7 @@ def test_upgrade_error_gives_fix_for_function_with_wrong_owner(owner_url: str) -
     assert_closed(owner_url)
 
 
+@pytest.mark.heavy
 def test_trigger_functions_reject_non_library_tables_even_with_execute_privilege(owner_url: str) -> None:
     schema.upgrade(owner_url)
     with pytest.raises(psycopg.errors.InsufficientPrivilege, match="for function"):

@@ -31,7 +31,7 @@ def declare_model(namespace: str | None) -> Any:
     return RackNode
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_stored_table_collides_under_every_library_name(url: str) -> None:
     for name in TABLES:
         execute(url, f"CREATE TABLE {name} (id int PRIMARY KEY, status text)")
@@ -43,7 +43,7 @@ def test_stored_table_collides_under_every_library_name(url: str) -> None:
         execute(url, f"DROP TABLE {name}")
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_stored_table_collides_with_table_of_a_later_revision(url: str) -> None:
     schema.upgrade(url, "0026")
     execute(url, "CREATE TABLE mesh_outcomes (message_id text, receiver text)")
@@ -71,7 +71,6 @@ def test_stub_with_text_key_and_pending_column_does_not_collide(
     Environment(tmp_path, table.metadata).check(mesh_storage_url)
 
 
-@pytest.mark.extended
 def test_stubs_and_reflections_do_not_collide(mesh_storage_url: str, tmp_path: Path) -> None:
     reflected = MetaData()
     reflected.reflect(engine_of(mesh_storage_url))
@@ -89,8 +88,8 @@ def test_revision_that_creates_library_table_collides(mesh_storage_url: str, tmp
         environment.upgrade(mesh_storage_url)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("exists", [True, False])
-@pytest.mark.extended
 def test_application_schema_resolves_collision(url: str, tmp_path: Path, exists: bool) -> None:
     model = declare_model("app")
     environment = Environment(tmp_path, model.metadata)
@@ -111,7 +110,7 @@ def test_application_schema_resolves_collision(url: str, tmp_path: Path, exists:
         assert storage.health().ok
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_library_schema_resolves_collision(url: str) -> None:
     execute(url, EXISTING, "CREATE SCHEMA mesh")
     library_url = f"{url}&options=-csearch_path%3Dmesh"

@@ -7,7 +7,8 @@ import pytest
 from mesh_storage import ConflictError, MeshStorage, Message, Node, schema
 from tests.support.schema_helpers import execute, rows
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.heavy
+
 
 HOST = f"ip-10-0-0-1.{'x' * 230}.internal"
 FILES = "SELECT oid::regclass::text, relfilenode FROM pg_class WHERE relname ~ '^mesh_(messages|node_state)' ORDER BY 1"

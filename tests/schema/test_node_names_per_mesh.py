@@ -32,7 +32,6 @@ def test_downgrade_renames_nodes_that_share_a_name_only_with_discard(mesh_storag
         execute(mesh_storage_url, "UPDATE nodes SET node_name = 'same', mesh_id = NULL")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("create", "remove", "named"),
     [
@@ -70,7 +69,6 @@ def test_upgrade_removes_the_indexes_of_an_interrupted_downgrade(mesh_storage_ur
     assert len(add_nodes(mesh_storage_url, "gw", "gw")) == 2
 
 
-@pytest.mark.extended
 def test_backup_with_shared_names_is_restored_over_an_older_schema(mesh_storage_url, tmp_path):
     ids = add_nodes(mesh_storage_url, "gw", "gw")
     backup.backup(server(mesh_storage_url), tmp_path / "backup")

@@ -35,7 +35,7 @@ def later_url(mesh_storage_url: str) -> str:
     return mesh_storage_url
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_open_accepts_compatible_schema_from_newer_release(later_url: str) -> None:
     with MeshStorage.open(later_url) as storage:
         health = storage.health()
@@ -47,7 +47,7 @@ def test_open_accepts_compatible_schema_from_newer_release(later_url: str) -> No
     assert rows(later_url, "SELECT version_num FROM mesh_revision") == [(LATEST,)]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_downgrade_repair_and_grants_reject_newer_schema(later_url: str) -> None:
     for change in (
         lambda: schema.downgrade(BEFORE, later_url),
@@ -69,7 +69,6 @@ def test_incompatible_newer_schema_error_names_required_release(mesh_storage_url
             call(mesh_storage_url)
 
 
-@pytest.mark.extended
 def test_backup_of_newer_schema_is_restorable_by_current_release(
     later_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
@@ -82,7 +81,6 @@ def test_backup_of_newer_schema_is_restorable_by_current_release(
             assert uow.state.get("key").value == b"value"
 
 
-@pytest.mark.extended
 def test_backup_of_newer_schema_includes_unknown_library_tables(
     later_url: str, mesh_storage_databases: Databases, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -122,7 +120,7 @@ def test_backup_fails_when_newer_library_table_cannot_be_included(
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_offline_upgrade_copies_version_table_grants_to_revision_table(url: str) -> None:
     schema.upgrade(url, BEFORE)
     execute(url, "DROP TABLE mesh_revision", "GRANT SELECT ON mesh_alembic_version TO PUBLIC")
@@ -163,7 +161,7 @@ def contents(url: str) -> dict[str, list[tuple[object, ...]]]:
     }
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: str) -> None:
     fill(mesh_storage_url)
     before = contents(mesh_storage_url)
@@ -182,7 +180,6 @@ def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: 
     assert contents(mesh_storage_url) == before
 
 
-@pytest.mark.extended
 def test_downgrade_rejects_unknown_or_later_target_revision(mesh_storage_url: str) -> None:
     schema.downgrade(BEFORE, mesh_storage_url)
     with pytest.raises(SchemaMismatchError, match=r"out of date.*mesh-storage upgrade"):

@@ -35,8 +35,6 @@ from tests.support.platforms import needs_posix
 from tests.support.processes import eventually
 from tests.support.schema_helpers import execute, preset, rows
 
-pytestmark = pytest.mark.slow
-
 THEIRS = "SELECT version_num FROM alembic_version"
 LOCKS = "SELECT count(*) FROM pg_locks WHERE relation = to_regclass('sites') AND mode = 'AccessExclusiveLock'"
 
@@ -72,6 +70,7 @@ def test_run_migrations_supports_partitioned_keyless_and_oddly_named_tables(
     assert {table.name for table in own.tables.values()} < there
 
 
+@pytest.mark.heavy
 def test_threads_can_run_application_and_library_migrations_concurrently(
     mesh_storage_databases: Databases, environment: Environment
 ) -> None:
@@ -129,6 +128,7 @@ def test_all_non_legacy_library_tables_use_mesh_prefix() -> None:
     ] == []
 
 
+@pytest.mark.timing
 def test_application_migration_waits_for_lock_without_blocking_writers(
     mesh_storage_url: str, environment: Environment
 ) -> None:
@@ -188,6 +188,7 @@ def test_concurrent_index_build_outlasts_short_migration_lock_timeout(
     assert rows(mesh_storage_url, valid) == [(True,)]
 
 
+@pytest.mark.timing
 def test_migration_retry_does_not_repeat_committed_statements(mesh_storage_url: str, environment: Environment) -> None:
     environment.upgrade(mesh_storage_url)
     environment.revise(
@@ -209,6 +210,7 @@ def test_migration_retry_does_not_repeat_committed_statements(mesh_storage_url: 
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
+@pytest.mark.timing
 def test_run_migrations_ignores_database_level_setting_defaults(
     mesh_storage_url: str, environment: Environment
 ) -> None:
@@ -221,6 +223,7 @@ def test_run_migrations_ignores_database_level_setting_defaults(
     assert rows(mesh_storage_url, THEIRS) == [("0002",)]
 
 
+@pytest.mark.heavy
 @needs_posix("the bundled server")
 def test_run_migrations_works_with_embedded_and_memory_urls(tmp_path: Path, environment: Environment) -> None:
     url = f"embedded:{tmp_path / 'database'}"

@@ -34,8 +34,6 @@ from tests.schema import legacy
 from tests.support.platforms import CAN_VERIFY
 from tests.support.schema_helpers import check, downgrade, execute, rows, run_alembic, server
 
-pytestmark = pytest.mark.slow
-
 
 def leading(url: str, path: str) -> str:
     """Return the URL for connections with this search_path."""
@@ -103,6 +101,7 @@ def test_storage_backup_and_restore_find_tables_later_in_search_path(mesh_storag
     assert rows(mesh_storage_url, "SELECT key FROM public.mesh_state") == [("k",)]
 
 
+@pytest.mark.heavy
 def test_library_deployments_in_different_schemas_stay_independent(url: str) -> None:
     execute(url, "CREATE SCHEMA one", "CREATE SCHEMA two")
     former, head = schema.revisions()[-2:]
@@ -253,6 +252,7 @@ def use(url: str) -> None:
             assert [change.key for change in uow.changes.since(cursor, ["state"]).changes] == ["key"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", NAMES)
 def test_library_supports_schema_names_with_special_characters(url: str, tmp_path: Path, name: str) -> None:
     execute_with(url, [name], "CREATE SCHEMA {}")
@@ -279,6 +279,7 @@ def test_legacy_adoption_supports_schema_name_with_special_characters(legacy_url
     use(there)
 
 
+@pytest.mark.heavy
 def test_offline_sql_supports_schema_name_with_special_characters(url: str) -> None:
     there = f"{url}&{table_lookup.parameter(ANY)}"
     execute_with(url, [ANY], "CREATE SCHEMA {}")
@@ -302,6 +303,7 @@ def owned(url: str) -> Iterator[str]:
     execute_with(url, [OWNER, READER], "DROP ROLE {}, {}")
 
 
+@pytest.mark.heavy
 def test_grants_survive_migrations_for_role_name_with_special_characters(owned: str) -> None:
     schema.upgrade(owned)
     schema.grants(owned, reader=READER, apply=True)
@@ -321,6 +323,7 @@ OTHERS = """
 """
 
 
+@pytest.mark.heavy
 def test_backup_and_restore_support_special_characters_in_object_names(
     owned: str, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -226,7 +226,7 @@ def other_encoding(request: pytest.FixtureRequest, server: dict[str, str], mesh_
         admin.execute(b"DROP DATABASE encoded WITH (FORCE)")
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_text_round_trips_in_non_utf8_database(other_encoding: str) -> None:
     schema.upgrade(other_encoding)
     with MeshStorage.open(other_encoding) as storage:
@@ -238,7 +238,6 @@ def test_text_round_trips_in_non_utf8_database(other_encoding: str) -> None:
 
 
 @pytest.mark.parametrize("other_encoding", ["LATIN1"], indirect=True)
-@pytest.mark.extended
 def test_consumer_escapes_failure_reason_that_database_encoding_cannot_store(other_encoding: str) -> None:
     def handle(_uow: UnitOfWork, _delivery: Delivery) -> None:
         raise ValueError("5 \u20ac")

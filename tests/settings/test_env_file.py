@@ -122,7 +122,6 @@ def test_env_file_preserves_single_quoted_password_literally(password: str) -> N
         assert secret(found.password) == password
 
 
-@pytest.mark.extended
 @quick
 @given(
     st.lists(

@@ -52,7 +52,7 @@ def test_deleting_a_node_needs_no_privilege_on_the_queue(mesh_storage, mesh_stor
     assert mesh_storage.nodes.count() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_exposed_table_that_refers_to_nodes_is_reported():
     with MeshStorage.open("memory:") as storage, storage.unit_of_work() as uow:
         for sql, exposed in (
@@ -65,7 +65,7 @@ def test_exposed_table_that_refers_to_nodes_is_reported():
             assert storage.health().exposed_tables == exposed
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_repair_is_advised_after_a_recovery_but_not_after_a_crash(programs):
     with new_replication(programs, standbys=1) as servers:
         schema.upgrade(servers.url())

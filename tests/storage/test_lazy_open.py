@@ -32,7 +32,6 @@ def open_lazily(request):
             yield lambda url, **options: Blocking(AsyncMeshStorage.open(url, lazy=True, **options), loop)
 
 
-@pytest.mark.extended
 def test_schema_is_checked_on_each_use_until_it_exists(open_lazily, mesh_storage_databases):
     with mesh_storage_databases.fresh(with_schema=False) as url:
         storage = open_lazily(url)
@@ -67,7 +66,6 @@ def test_unused_storage_starts_no_server(open_lazily, tmp_path):
     assert [*tmp_path.iterdir()] == []
 
 
-@pytest.mark.slow
 def test_bundled_server_starts_on_first_use_and_stops_on_close(open_lazily):
     storage = open_lazily("memory:", telemetry=Telemetry())
     url = storage.url
@@ -97,7 +95,6 @@ def test_eager_open_needs_an_asyncio_loop():
         next(AsyncMeshStorage.open("memory:").__await__())
 
 
-@pytest.mark.slow
 def test_timeout_covers_the_first_use(open_lazily):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         storage = open_lazily(f"postgresql://user@127.0.0.1:{silent.getsockname()[1]}/db")

@@ -94,6 +94,7 @@ def test_closing_storage_fails_thread_waiting_for_connection(mesh_storage_url: s
             waiter.result()
 
 
+@pytest.mark.timing
 def test_unexpired_timeout_does_not_affect_later_transaction(storage: MeshStorage) -> None:
     for timeout in (*[0.5] * 20, 100 * 86_400):
         with storage.begin(timeout=timeout) as uow:
@@ -207,7 +208,7 @@ def test_lease_is_not_held_when_acquiring_commit_has_unknown_outcome(
         assert raw.execute("SELECT version FROM mesh_state").fetchall() == [(lease.token,)]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_keyboard_interrupt_at_any_point_releases_lease(mesh_storage_url: str) -> None:
     code = """
 import signal, sys, threading, time, os, random
@@ -232,7 +233,7 @@ print(interrupted)
     assert python(code, mesh_storage_url) == "60"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_exit_from_signal_handler_stops_watch_and_releases_lease(mesh_storage_url: str) -> None:
     code = """
 import signal, sys
@@ -269,6 +270,7 @@ def test_mirror_is_single_use_and_unreadable_before_entering(storage: MeshStorag
         pass
 
 
+@pytest.mark.timing
 def test_mirror_thread_ends_promptly_with_block(storage: MeshStorage) -> None:
     with storage.mirror("state", poll=60):
         assert len(background()) == 1

@@ -64,7 +64,6 @@ def test_error_for_a_large_call_keeps_its_pickle_path() -> None:
     assert pickle.loads(pickle.dumps(error)).field == "values"  # noqa: S301 - the test's own data
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("module", "name"), [("statements.pages", "Page"), ("postgres.types.value_size", "CallTooLargeError")]
 )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import signal
 import stat
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ import pytest
 from tests.support.platforms import IS_POSIX
 
 ROOT = Path(__file__).parents[2]
+FROZEN_S = 20.0
+"""Far above the timeouts under test, and below the 35 s after which a client gives up by default."""
 
 
 def start_alembic(url: str, *arguments: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[str]:
@@ -132,3 +135,28 @@ def holds_in_a_child(condition: Callable[[], object]) -> bool:
         finally:
             os._exit(0 if holds else 1)
     return os.waitpid(child, 0)[1] == 0
+
+
+@contextmanager
+def frozen(pid: int) -> Generator[None]:
+    """Suspend a server process during the block, to simulate a stalled disk or a paused machine.
+
+    The test fails if the block waits for the process, which is resumed after `FROZEN_S` to end that wait.
+    """
+    if not IS_POSIX:
+        pytest.skip("needs Linux or macOS: SIGSTOP")
+    overdue = threading.Event()
+
+    def resume() -> None:
+        overdue.set()
+        os.kill(pid, signal.SIGCONT)
+
+    thaw = threading.Timer(FROZEN_S, resume)
+    os.kill(pid, signal.SIGSTOP)
+    thaw.start()
+    try:
+        yield
+    finally:
+        thaw.cancel()
+        assert not overdue.is_set(), "the block waited for the frozen process"
+        os.kill(pid, signal.SIGCONT)

@@ -15,7 +15,7 @@ from mesh_storage.testing import Databases
 
 _TABLES = [table.name for table in reversed(Base.metadata.sorted_tables)]
 _ROWS = [name for name in _TABLES if name.startswith("mesh_") or name in ("mesh", "nodes", "routes")]
-_EMPTY = "; ".join(f"DELETE FROM {name}" for name in [*_ROWS, "mesh_consensus_log_stale", "mesh_changes"])
+DELETE_ROWS = "; ".join(f"DELETE FROM {name}" for name in [*_ROWS, "mesh_consensus_log_stale", "mesh_changes"])
 _CATALOGS = ["pg_class", "pg_attribute", "pg_constraint", "pg_proc", "pg_trigger", "pg_statistic"]
 _CATALOG_WRITES = " + ".join(
     f"pg_stat_get_tuples_{kind}('{name}'::regclass)"
@@ -73,7 +73,7 @@ class EmptiedDatabase:
         """Delete all rows, and return the row of `_STATE`."""
         self._databases._end_sessions(str(conninfo_to_dict(self._url)["dbname"]), timeout=1)
         with psycopg.connect(self._url, autocommit=True) as admin:
-            admin.execute(f"{_EMPTY}; SELECT pg_stat_force_next_flush()")
+            admin.execute(f"{DELETE_ROWS}; SELECT pg_stat_force_next_flush()")
             (state,) = admin.execute(_STATE).fetchall()
             # Without the reset, the changes of earlier tests make autovacuum analyze a table during a later test.
             # If the rows of that test are still uncommitted, the planner then takes the table to be empty.

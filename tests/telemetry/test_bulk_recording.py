@@ -135,7 +135,7 @@ def test_concurrent_collections_count_every_untraced_call_once(mesh_storage_url:
     assert len(recorded) < 1000
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_global_providers_apply_when_set_after_the_first_calls(mesh_storage_url: str) -> None:
     program = """if True:
         import sys

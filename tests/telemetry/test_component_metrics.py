@@ -69,6 +69,7 @@ def test_timeouts_metric_counts_both_pool_and_unit_of_work_timeouts(mesh_storage
         assert recorder.by(f"{POOL}wait_time") == {(): 1}  # Only successful waits are recorded.
 
 
+@pytest.mark.timing
 def test_pool_metrics_record_connection_create_wait_and_use_times(mesh_storage_url: str, recorder: Recorder) -> None:
     def sums() -> dict[str, tuple[int, float]]:
         metrics = recorder.metrics()
@@ -98,6 +99,7 @@ def test_pool_metrics_record_connection_create_wait_and_use_times(mesh_storage_u
         assert second[name][1] - first[name][1] > 0.2
 
 
+@pytest.mark.timing
 def test_connection_use_time_metric_includes_rollback(
     measured: MeshStorage, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +126,7 @@ def test_each_open_storage_reports_its_own_pool_metrics(mesh_storage_databases: 
         assert recorder.points(f"{POOL}max") == []
 
 
+@pytest.mark.timing
 def test_metrics_combine_storages_with_same_pool_name(mesh_storage_url: str, recorder: Recorder) -> None:
     with (
         opened(mesh_storage_url, recorder.telemetry(), pool_size=3) as one,
@@ -179,6 +182,7 @@ def test_lost_leases_are_counted_by_reason(measured: MeshStorage, recorder: Reco
     }
 
 
+@pytest.mark.timing
 def test_watch_lag_metric_grows_until_next_batch_is_read(measured: MeshStorage, recorder: Recorder) -> None:
     def lags() -> dict[str, float]:
         return recorder.by("mesh_storage.watch.lag", "mesh_storage.watch.aggregates")
@@ -218,6 +222,7 @@ def test_cache_lookup_metric_counts_hits_and_misses(measured: MeshStorage, recor
     }
 
 
+@pytest.mark.timing
 def test_delivery_failure_metric_counts_retried_and_dead_lettered_outcomes(
     measured: MeshStorage, recorder: Recorder
 ) -> None:

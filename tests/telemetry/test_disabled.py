@@ -12,9 +12,8 @@ from mesh_storage import ConfigurationError, MeshStorage, Telemetry
 from tests.support.helpers import refused
 from tests.support.processes import python
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("hidden", "telemetry", "then", "printed"),
     [
@@ -45,6 +44,7 @@ def test_telemetry_without_opentelemetry_names_extra_to_install(monkeypatch: pyt
         Telemetry()
 
 
+@pytest.mark.heavy
 def test_telemetry_uses_global_providers_even_when_set_after_open(mesh_storage_url: str) -> None:
     code = """
 import sys

@@ -61,7 +61,7 @@ def test_maintain_and_redrive_keep_hidden_dead_letters_and_results(storage):
         assert ids(storage.messages.claim("gw")) == ["red/2"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_maintain_command_warns_only_if_policies_apply_to_its_role(tenant_url, mesh_storage_url):
     def maintain(url):
         command = [sys.executable, "-m", "mesh_storage", "maintain", "--url", url]

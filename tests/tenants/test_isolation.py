@@ -63,7 +63,6 @@ def test_direct_calls_and_units_of_work_see_only_their_tenant(storage):
     assert storage.health().error is None
 
 
-@pytest.mark.slow
 def test_begin_listener_selects_the_tenant_behind_pgbouncer(open_storage, tenant_url):
     with (
         pgbouncer(tenant_url, sessions=2) as url,

@@ -52,7 +52,6 @@ def count_checkouts(storage, seconds):
     return tenants.count("red") / (time.monotonic() - started)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_waiting_calls_run_no_queries_of_their_own(storage, caplog):
     with waiting(storage, [poll(storage, "red", f"süd-{number}") for number in range(10)]) as polls:
@@ -64,7 +63,7 @@ def test_waiting_calls_run_no_queries_of_their_own(storage, caplog):
     assert not logged(caplog, "private_polls")
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_message_of_another_tenant_causes_no_busy_loop_and_hides_no_message(storage):
     with waiting(storage, [poll(storage, "red"), poll(storage, "green")]) as (red, green):
         send(storage, "blue")
@@ -74,7 +73,6 @@ def test_message_of_another_tenant_causes_no_busy_loop_and_hides_no_message(stor
     assert red.result() == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "change",
     [
@@ -105,6 +103,7 @@ def test_call_whose_turn_never_comes_looks_before_it_ends(storage, raw, monkeypa
     assert ids(poll(storage, "red", wait=0.4)()) == ["red/gw"]
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("crowd", [100, -1], ids=["idle", "crowded"])
 def test_tenant_with_its_own_schema_gets_its_message(open_storage, mesh_storage_url, raw, monkeypatch, crowd):
     for api in ("aio", "sync"):
@@ -126,7 +125,7 @@ def test_tenant_with_its_own_schema_gets_its_message(open_storage, mesh_storage_
     assert public.result() == []
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_call_waits_through_an_outage_or_reports_it(open_storage, tenant_url, tmp_path):
     with (
         relayed(tenant_url, tmp_path) as relay,
@@ -153,7 +152,6 @@ def test_hint_gives_only_checksums_and_only_to_readers_of_the_queue(storage, ten
         poll(storage, "red")()
 
 
-@pytest.mark.slow
 def test_restore_and_repair_create_the_hint(mesh_storage_url, raw, tmp_path):
     backup.backup(mesh_storage_url, tmp_path / "backup")
     raw.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")

@@ -84,7 +84,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_sentry_and_opentelemetry_keep_batching(mesh_storage_url, raw):
     subprocess.run([sys.executable, "-c", TRACED, mesh_storage_url], check=True, cwd=ROOT)
     rows, transactions = raw.execute("SELECT count(*), count(DISTINCT xmin::text) FROM mesh_state").fetchone()

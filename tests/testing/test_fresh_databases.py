@@ -60,7 +60,7 @@ def test_database_url_accepts_sqlalchemy_style_scheme(mesh_storage_url: str, mon
         assert storage.health().ok
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_databases_on_external_server_need_no_embedded_extra(mesh_storage_url: str) -> None:
     code = """
         import sys
@@ -79,7 +79,7 @@ def test_databases_on_external_server_need_no_embedded_extra(mesh_storage_url: s
     assert re.search(r"add mesh-storage\[embedded\] .*, or set .*MESH_STORAGE_TEST_URL", done.stderr)
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_fresh_database_url_is_plain_postgresql_url(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESH_STORAGE_TEST_URL", raising=False)
     with testing.databases() as made, made.fresh() as url:
@@ -95,7 +95,6 @@ def test_database_url_must_point_to_postgres_server(url: str, monkeypatch: pytes
         pass
 
 
-@pytest.mark.extended
 def test_fresh_database_is_created_despite_monitor_connected_to_template(
     connect: dict[str, Any], monitor: list[Raw]
 ) -> None:
@@ -110,7 +109,7 @@ def test_fresh_database_is_created_despite_monitor_connected_to_template(
         session.execute("SELECT 1")
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_error_names_session_that_blocks_template_database(
     connect: dict[str, Any],
     admin: Raw,
@@ -140,7 +139,7 @@ def be_killed(connect: dict[str, Any], ready: Connection) -> None:
         signal.pause()
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_databases_of_killed_run_are_dropped_by_next_run(
     connect: dict[str, Any], admin: Raw, mesh_storage_url: str
 ) -> None:
@@ -167,7 +166,6 @@ def test_databases_of_killed_run_are_dropped_by_next_run(
         assert storage.health().ok
 
 
-@pytest.mark.slow
 def test_prepare_runs_once_and_each_database_gets_its_rows(connect: dict[str, Any]) -> None:
     prepared: list[str] = []
 

@@ -13,8 +13,6 @@ from mesh_storage.testing import databases
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import rows
 
-pytestmark = pytest.mark.slow
-
 HAS_TABLE = "SELECT to_regclass('unfinished') IS NOT NULL"
 
 
@@ -26,6 +24,7 @@ def environment(mesh_storage_url, tmp_path):
     return environment
 
 
+@pytest.mark.timing
 def test_template_is_migrated_instead_of_the_real_database(environment, mesh_storage_url):
     with databases(lambda _: command.upgrade(environment.config(), "head")) as made, made.fresh() as url:
         assert (rows(url, HAS_TABLE), rows(mesh_storage_url, HAS_TABLE)) == ([(True,)], [(False,)])
@@ -33,6 +32,7 @@ def test_template_is_migrated_instead_of_the_real_database(environment, mesh_sto
     assert rows(mesh_storage_url, HAS_TABLE) == [(True,)]
 
 
+@pytest.mark.timing
 def test_explicit_migration_of_another_database_is_refused(environment, mesh_storage_url):
     def prepare(_url):
         for attributes in ({"url": mesh_storage_url}, {"connection": engine_of(mesh_storage_url)}):
@@ -57,6 +57,7 @@ with context.config.attributes["engine"].connect() as connection:
 """
 
 
+@pytest.mark.timing
 def test_plain_environment_may_migrate_only_the_template(environment, mesh_storage_url):
     def prepare(url):
         with pytest.raises(ConfigurationError, match="refusing to migrate"):
@@ -86,6 +87,7 @@ def shared(mesh_storage_databases):
 """
 
 
+@pytest.mark.heavy
 def test_override_applies_only_to_its_directory(tmp_path):
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["mesh_storage.testing"]')

@@ -24,7 +24,6 @@ SERVER = """
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-@pytest.mark.extended
 def test_reaper_stops_server_when_test_process_is_killed(tmp_path: Path, how: signal.Signals) -> None:
     home = tmp_path / "home"
     home.mkdir()
@@ -52,7 +51,7 @@ def test_waits():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_pytest_reports_failures_immediately_and_stops_when_make_is_killed(tmp_path: Path) -> None:
     (tmp_path / "test_two.py").write_text(RUN)
     (tmp_path / "Makefile").write_text(

@@ -12,8 +12,6 @@ from pathlib import Path
 import psycopg
 import pytest
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parent.parent.parent
 ONLY_16_PASSES = """
 import psycopg
@@ -24,6 +22,7 @@ def test_version(mesh_storage_url):
 """
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("versions", "status", "said"),
     [
@@ -44,6 +43,7 @@ def test_matrix_run_fails_when_postgres_version_fails_or_is_missing(
     assert done.returncode == status
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs the server under another account")
 def test_matrix_server_does_not_inherit_root_groups() -> None:
     matrix = runpy.run_path(str(ROOT / "tools/test_matrix.py"))

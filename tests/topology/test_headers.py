@@ -15,12 +15,12 @@ from tests.topology.import_twice import FILES, REASONS
 VERSIONS = [version for version in RELEASES if version != "0.1.0"]  # That release has no importer.
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_import_gives_the_frozen_results(mesh_storage, tmp_path):
     assert import_twice.import_twice(mesh_storage, tmp_path) == {text: case["now"] for text, case in FILES.items()}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("version", VERSIONS)
 def test_release_differs_only_as_recorded(version, mesh_storage_url, tmp_path, tmp_path_factory):
     release = taken(RELEASES[version][0], tmp_path_factory.mktemp("release"))

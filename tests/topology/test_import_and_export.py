@@ -182,7 +182,6 @@ ROUTES = st.fixed_dictionaries({"latency_ms": NUMBERS, "bandwidth_mbps": NUMBERS
     routes=st.lists(ROUTES, max_size=4),
     mesh_name=TEXTS.filter(bool),
 )
-@pytest.mark.extended
 def test_export_and_import_give_the_same_data(
     mesh_storage: MeshStorage, raw, tmp_path: Path, *, suffix: str, nodes: list, routes: list, mesh_name: str
 ) -> None:

@@ -206,7 +206,6 @@ def test_workbook_supplies_nodes_and_links(mesh_storage, tmp_path):
     assert topology.read_file(tmp_path / "a.xlsx", sheet="VLANs").nodes[0].values == {"name": "guests"}
 
 
-@pytest.mark.extended
 def test_workbook_is_limited_by_its_unpacked_size(tmp_path):
     with zipfile.ZipFile(tmp_path / "a.xlsx", "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("xl/sharedStrings.xml", bytes(MAX_BYTES["xlsx"] + 1))

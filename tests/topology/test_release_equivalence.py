@@ -55,7 +55,7 @@ def drop_new_columns(rows):
     return [{column: value for column, value in row.items() if not column.startswith("mesh_")} for row in rows]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_import_matches_the_release_without_synonyms(mesh_storage, mesh_storage_url, tmp_path_factory):
     generator = random.Random(2)
     directory = tmp_path_factory.mktemp("files")

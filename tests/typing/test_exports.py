@@ -28,7 +28,7 @@ def library_types() -> Iterator[str]:
                     yield name
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_types_in_public_signatures_are_exported() -> None:
     hidden = set(library_types()) - EXPORTED.keys()
     functions = {

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
-
 CALLS = Path(__file__).parent / "calls.py"
 BLOCKING = {
     "  # wrong: not awaited": "",
@@ -47,6 +45,7 @@ def check(*command: str | Path) -> str:
     return ran.stdout
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("checker", [mypy, pyright])
 def test_type_checkers_accept_valid_calls_and_reject_invalid_calls(
     checker: Callable[..., set[tuple[str, int]]], tmp_path: Path

@@ -30,7 +30,6 @@ from mesh_storage import (
     UnitOfWork,
 )
 from mesh_storage._postgres import spool
-from tests.conftest import frozen
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open, opener, unwrapped, without_pooler
 from tests.support.helpers import (
@@ -49,7 +48,7 @@ from tests.support.helpers import (
     send,
     stored,
 )
-from tests.support.processes import eventually, has_ended
+from tests.support.processes import eventually, frozen, has_ended
 from tests.support.repository_calls import Work
 from tests.support.tcp_proxy import Relay, relayed
 from tests.support.timing import repeat_if_slow, warm_up, within
@@ -93,6 +92,7 @@ def test_lost_connection_is_reported_at_most_once_and_replaced(
     assert (stored(storage), storage.health().pool_in_use) == (["after"], 0)
 
 
+@pytest.mark.timing
 @without_pooler
 def test_connection_is_discarded_after_transaction_timeout(open_storage: Open, mesh_storage_url: str) -> None:
     """A late cancel request could otherwise cancel another transaction's statement."""
@@ -106,8 +106,8 @@ def test_connection_is_discarded_after_transaction_timeout(open_storage: Open, m
         assert eventually(lambda: has_ended(mesh_storage_url, pid)), "it is kept for nobody"
 
 
+@pytest.mark.timing
 @without_pooler
-@pytest.mark.slow
 def test_lease_survives_terminated_connections(storage: MeshStorage, raw: Raw) -> None:
     ttl = timedelta(seconds=2)
     with storage.lease("leader", b"a", ttl=ttl) as lease:
@@ -196,7 +196,7 @@ def commit(uow: UnitOfWork) -> None:
     uow.commit()
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("block", "before", "after", "is_late"),
     [
@@ -225,7 +225,7 @@ def test_transaction_timeout_is_enforced_when_server_is_frozen(
     assert (health.ok, health.pool_in_use) == (True, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @repeat_if_slow
 def test_health_reports_timeout_promptly_when_server_is_frozen(local: MeshStorage) -> None:
     with standing_still() as freeze:
@@ -235,7 +235,7 @@ def test_health_reports_timeout_promptly_when_server_is_frozen(local: MeshStorag
 
 
 # In the async API, a task is canceled instead of interrupted.
-@pytest.mark.extended
+@pytest.mark.timing
 @pytest.mark.parametrize("local", ["sync"], indirect=True)
 @repeat_if_slow
 def test_keyboard_interrupt_does_not_wait_for_frozen_server(local: MeshStorage) -> None:
@@ -266,8 +266,8 @@ def fail_to_connect(monkeypatch: pytest.MonkeyPatch, storage: MeshStorage, error
 AWAY = UnavailableError("away", sqlstate="57P03")
 
 
+@pytest.mark.timing
 @without_pooler
-@pytest.mark.extended
 def test_consumer_retries_during_outage_and_logs_outage_once(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,9 +297,9 @@ def test_consumer_stops_during_outage_without_waiting_to_requeue(
         threads.submit(storage.consume, "b", handle, lease=HOUR, stop=stop).result(30)
 
 
+@pytest.mark.timing
 @without_pooler
 @pytest.mark.parametrize("error", [AWAY, StorageTimeoutError("locked", sqlstate="55P03")], ids=["server", "lock"])
-@pytest.mark.extended
 def test_watch_retries_transient_errors_and_logs_outage_once(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, error: MeshStorageError
 ) -> None:
@@ -333,12 +333,12 @@ def test_watch_reconnects_after_lost_connection_and_logs_outage_once(
     assert {record["levelname"] for record in back} <= {"INFO"}
 
 
+@pytest.mark.timing
 @without_pooler
 @pytest.mark.parametrize(
     ("begin", "end", "error"),
     [(Relay.stop, Relay.start, UnavailableError), (Relay.cut, Relay.mend, StorageTimeoutError)],
 )
-@pytest.mark.extended
 @repeat_if_slow
 def test_lease_acquisition_retries_during_outage_until_wait_expires(
     open_storage: Open,
@@ -358,8 +358,8 @@ def test_lease_acquisition_retries_during_outage_until_wait_expires(
             assert lease.held
 
 
+@pytest.mark.timing
 @without_pooler
-@pytest.mark.extended
 def test_mirror_survives_outages_and_reports_growing_age(
     storage: MeshStorage, open_storage: Open, mesh_storage_url: str, tmp_path: Path
 ) -> None:

@@ -65,6 +65,7 @@ def test_empty_block_ends_while_the_pool_is_exhausted(single):
     assert single.health().pool_in_use == 0
 
 
+@pytest.mark.timing
 def test_timeout_that_expires_before_the_first_statement_prevents_it(storage, raw):
     put(storage, "earlier")
     with storage.unit_of_work(timeout=0.2) as uow:
@@ -75,6 +76,7 @@ def test_timeout_that_expires_before_the_first_statement_prevents_it(storage, ra
     assert stored(storage) == ["earlier"]
 
 
+@pytest.mark.timing
 def test_first_statement_gets_only_the_rest_of_the_timeout(storage, raw):
     with pytest.raises(StorageTimeoutError), storage.begin(timeout=1) as uow:
         raw.execute("SELECT pg_sleep(0.6)")
@@ -145,7 +147,6 @@ def servers(programs):
         yield replication
 
 
-@pytest.mark.extended
 @without_pooler
 def test_replica_block_holds_a_connection_only_from_its_first_statement(open_storage, servers):
     settings = {"replica_url": servers.url(*servers.standbys), "replica_pool_size": 1, "replica_timeout": 10}

@@ -271,7 +271,6 @@ def test_run_backoff_doubles_from_20_ms_to_2_s_with_jitter(
     assert logged == pytest.approx(pauses, abs=0.001)
 
 
-@pytest.mark.extended
 def test_session_supports_more_savepoints_than_python_recursion_limit(storage: MeshStorage) -> None:
     number = sys.getrecursionlimit()
     with storage.begin() as uow:

@@ -96,7 +96,7 @@ def test_savepoint_rollback_restores_session_object_after_repository_write(
     assert storage.run(lambda uow: uow.node_states.get(key).state) == {"load": 2, "status": "up"}
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @without_pooler
 def test_repository_write_refreshes_65536_session_objects_despite_parameter_limit(storage: MeshStorage) -> None:
     entries = {str(number): b"1" for number in range(2**16)}
@@ -192,7 +192,7 @@ def test_session_can_be_first_used_at_any_savepoint_depth(
     assert [place for place, entry in entries.items() if not inspect(entry).transient] == of_session
 
 
-@pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("number", [3, pytest.param(2500, marks=pytest.mark.heavy)])
 def test_json_mutation_is_stored_after_object_reference_is_dropped(storage: MeshStorage, number: int) -> None:
     with storage.begin() as uow:
         uow.node_states.put_many({str(each): {} for each in range(number)})

@@ -130,6 +130,7 @@ def test_serialization_failure_stays_retryable_after_later_session_query_fails(a
     assert error.value.retryable
 
 
+@pytest.mark.timing
 def test_transaction_timeout_is_raised_even_if_no_statement_ran(alone: MeshStorage, raw: Raw) -> None:
     with pytest.raises(StorageTimeoutError), alone.begin(timeout=0.1, read_only=True):
         raw.execute("SELECT pg_sleep(0.2)")

@@ -235,7 +235,7 @@ def test_write_skew_raises_serialization_error_at_commit(storage: MeshStorage) -
     assert len(stored(storage)) == 1
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_deadlock_raises_serialization_error_in_one_of_two_transactions(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         for key in ("a", "b"):
@@ -281,3 +281,10 @@ def test_closed_storage_rejects_new_calls_but_lets_open_transaction_finish(
                 pass
     with open_storage(mesh_storage_url) as storage:
         assert stored(storage) == ["b", "c"]
+
+
+def test_interrupted_block_commits_nothing(storage: MeshStorage) -> None:
+    with pytest.raises(KeyboardInterrupt), storage.begin() as uow:
+        uow.state.put("key", b"")
+        raise KeyboardInterrupt
+    assert storage.state.find("key") is None

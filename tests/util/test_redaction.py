@@ -69,9 +69,9 @@ LINES = [
 ]
 
 
+@pytest.mark.heavy
 @settings(derandomize=True, database=None, deadline=None, suppress_health_check=list(HealthCheck))
 @given(line=st.sampled_from(LINES), word=WORDS)
-@pytest.mark.extended
 def test_cli_handles_arbitrary_arguments_with_printable_output_and_exit_code(
     url: str, line: list[str], word: str
 ) -> None:

@@ -10,8 +10,6 @@ runs:
     - uses: actions/setup-python@v6
       with:
         python-version: ${{ inputs.python }}
-        cache: pip
-        cache-dependency-path: requirements.lock
     - if: runner.os == 'Linux'
       run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
       shell: bash

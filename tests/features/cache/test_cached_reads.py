@@ -133,7 +133,6 @@ CALLS: dict[str, Callable[[Any, dict[str, str]], Any]] = {
 }
 
 
-@pytest.mark.extended
 def test_cached_reads_return_same_results_and_errors_as_repositories(
     storage: MeshStorage, cached: Cached, statements: list[str]
 ) -> None:
@@ -281,7 +280,7 @@ def test_writes_to_uncached_tables_do_not_trigger_cache_poll(
 # Commits by other processes
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_cache_sees_external_commits_within_poll_interval(cached: Cached, raw: Raw) -> None:
     for n in range(4):
         assert cached.runtime_config.value("a", None) == (n - 1 if n else None)
@@ -299,6 +298,7 @@ def test_cache_sees_external_commits_within_poll_interval(cached: Cached, raw: R
     assert cached.runtime_config.all() == {}
 
 
+@pytest.mark.timing
 def test_cache_sees_long_transaction_after_it_commits(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     with raw.transaction():
         raw.execute("INSERT INTO mesh_state (key, value) VALUES ('a', '')")
@@ -311,6 +311,7 @@ def test_cache_sees_long_transaction_after_it_commits(storage: MeshStorage, cach
     assert cached.state.get("a").value == b""
 
 
+@pytest.mark.timing
 @pytest.mark.one_server
 def test_cache_is_invalidated_by_truncate(storage: MeshStorage, cached: Cached, raw: Raw) -> None:
     fill(storage)
@@ -321,7 +322,7 @@ def test_cache_is_invalidated_by_truncate(storage: MeshStorage, cached: Cached, 
     assert cached.routing_table.all() == {}
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_cache_sees_change_of_20000_rows(cached: Cached, raw: Raw) -> None:
     assert cached.state.find("20000") is None
     raw.execute("INSERT INTO mesh_state (key, value) SELECT number::text, '' FROM generate_series(1, 20000) AS number")
@@ -363,6 +364,7 @@ def test_cache_never_returns_expired_entry(storage: MeshStorage, cached: Cached,
     assert cached.state.find("a") is None
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("before", [timedelta(hours=1), None])
 def test_cache_honors_expiry_shortened_by_another_process(
     storage: MeshStorage, cached: Cached, raw: Raw, before: timedelta | None
@@ -395,6 +397,7 @@ def test_cache_is_closed_explicitly_or_with_its_storage(
         opened.cached(redis_url)
 
 
+@pytest.mark.timing
 def test_app_table_changes_do_not_invalidate_cache_entries(
     storage: MeshStorage, cached: Cached, raw: Raw, mesh_storage_url: str, statements: list[str]
 ) -> None:

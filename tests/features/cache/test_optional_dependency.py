@@ -13,13 +13,13 @@ from tests.support.processes import python
 from tests.support.redis_server import RedisServer
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_importing_library_does_not_import_redis() -> None:
     made = python("import sys, mesh_storage, mesh_storage.aio; mesh_storage.Cached; print('redis' in sys.modules)")
     assert made == "False"
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_cached_without_redis_package_suggests_installing_extra(mesh_storage_url: str) -> None:
     code = f"""
 import sys

@@ -22,8 +22,6 @@ from tests.support.processes import eventually
 from tests.support.redis_server import PASSWORD, RedisServer, redis_cluster
 from tests.support.tcp_proxy import Relay, relayed
 
-pytestmark = pytest.mark.slow
-
 DOCUMENT = Path(__file__).parents[3] / "docs" / "caching.md"
 
 
@@ -43,6 +41,7 @@ def check_all_is_well(storage: MeshStorage, cached: Cached, start: int = 0) -> N
             assert cached.runtime_config.value("a") == n
 
 
+@pytest.mark.timing
 def test_cached_reads_fall_back_to_database_while_redis_is_down(
     storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -70,6 +69,7 @@ def test_cache_tolerates_unreachable_redis_and_wrong_password(
         assert PASSWORD not in repr(cached)
 
 
+@pytest.mark.heavy
 def test_frozen_redis_only_briefly_delays_cached_reads(
     storage: MeshStorage, redis: RedisServer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -90,6 +90,7 @@ def test_frozen_redis_only_briefly_delays_cached_reads(
     check_all_is_well(storage, cached, 20)
 
 
+@pytest.mark.timing
 def test_cache_honors_socket_timeout_in_redis_url(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(f"{redis.hasty_url}?socket_timeout=0.6&socket_connect_timeout=20")
     put(storage, 1)
@@ -116,6 +117,7 @@ def test_cached_reads_work_when_redis_rejects_writes(
     assert len(warnings(caplog)) == 1
 
 
+@pytest.mark.timing
 def test_documented_redis_acl_suffices_and_denied_writes_are_throttled(
     storage: MeshStorage, redis: RedisServer
 ) -> None:
@@ -140,6 +142,7 @@ def test_documented_redis_acl_suffices_and_denied_writes_are_throttled(
         assert count("eval", "rejected_calls") <= 1 + (time.monotonic() - begun)
 
 
+@pytest.mark.timing
 def test_cache_works_through_any_redis_cluster_node(storage: MeshStorage) -> None:
     put(storage, 1)
     with redis_cluster() as nodes:
@@ -154,6 +157,7 @@ def test_cache_works_through_any_redis_cluster_node(storage: MeshStorage) -> Non
         assert sorted(sizes) == [0, 8]
 
 
+@pytest.mark.timing
 def test_concurrent_redis_cluster_redirects_are_not_logged_as_failures(
     storage: MeshStorage, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -257,6 +261,7 @@ def storage_by_relay(open_storage: Open, relay: Relay) -> Iterator[MeshStorage]:
         yield opened
 
 
+@pytest.mark.heavy
 def test_cache_serves_reads_for_max_age_during_database_outage(
     storage_by_relay: MeshStorage,
     relay: Relay,
@@ -281,6 +286,7 @@ def test_cache_serves_reads_for_max_age_during_database_outage(
     assert len(warnings(caplog)) == 1
 
 
+@pytest.mark.heavy
 def test_frozen_database_only_briefly_delays_cached_reads(
     storage_by_relay: MeshStorage, relay: Relay, redis: RedisServer
 ) -> None:

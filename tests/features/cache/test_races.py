@@ -35,6 +35,7 @@ def delete(storage: MeshStorage, _: Any = None) -> None:
         uow.runtime_config.delete("a")
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("flushed", [False, True], ids=["replaced", "flushed"])
 @pytest.mark.parametrize("write", [put, delete])
 def test_late_cache_fill_does_not_overwrite_newer_entry(
@@ -63,6 +64,7 @@ def test_late_cache_fill_does_not_overwrite_newer_entry(
         assert (slow.runtime_config.value("a", None), slow.runtime_config.all()) == expected
 
 
+@pytest.mark.timing
 def test_cache_sees_recreated_key_despite_out_of_order_version(
     storage: MeshStorage, redis_url: str, raw: Raw, mesh_storage_url: str
 ) -> None:
@@ -86,7 +88,7 @@ def test_cache_sees_recreated_key_despite_out_of_order_version(
         assert cached.state.get("a").value == value
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_concurrent_cached_reads_never_go_back_in_time(
     storage: MeshStorage, other: MeshStorage, redis: RedisServer
 ) -> None:
@@ -129,6 +131,7 @@ def test_concurrent_cached_reads_never_go_back_in_time(
         flushing.result(10)
 
 
+@pytest.mark.timing
 def test_cache_works_independently_in_forked_child(mesh_storage_url: str, redis_url: str) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         cached: Cached = storage.cached(redis_url, poll=POLL)
@@ -150,7 +153,7 @@ def test_cache_works_independently_in_forked_child(mesh_storage_url: str, redis_
         assert cached.runtime_config.value("a") == 3
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_cache_hides_expired_entry_that_redis_still_stores(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, poll=NEVER)
     with storage.begin() as uow:
@@ -164,7 +167,6 @@ def test_cache_hides_expired_entry_that_redis_still_stores(storage: MeshStorage,
         assert client.exists(name)
 
 
-@pytest.mark.slow
 def test_two_databases_can_share_one_redis(
     open_storage: Open, mesh_storage_databases: Databases, redis_url: str
 ) -> None:
@@ -183,7 +185,7 @@ def test_two_databases_can_share_one_redis(
             assert [cached.runtime_config.value("a", None) for cached in caches] == ["one", "two"]
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_backup_restore_invalidates_caches(
     storage: MeshStorage, other: MeshStorage, redis_url: str, tmp_path: Path
 ) -> None:
@@ -210,7 +212,7 @@ def kill_a_session(_: Path, connection: Raw) -> None:
     os.kill(connection.info.backend_pid, signal.SIGKILL)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.parametrize("kill", [kill_the_server, kill_a_session])
 def test_cache_stays_correct_when_crash_causes_transaction_id_reuse(
     tmp_path: Path, redis_url: str, kill: Callable[[Path, Raw], None]
@@ -253,7 +255,7 @@ def begin_time(connection: Raw) -> Any:
     return connection.execute(query).fetchone()
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_cached_read_on_standby_raises_configuration_error(open_storage: Open, programs: Path, redis_url: str) -> None:
     with deployed(programs, standbys=1) as servers, open_storage(servers.url(*servers.standbys)) as storage:
         cached = storage.cached(redis_url)

@@ -19,8 +19,6 @@ from tests.support.both_apis import Open
 from tests.support.helpers import Raw
 from tests.support.redis_server import RedisServer
 
-pytestmark = pytest.mark.slow
-
 KEYS = ("a", "ab", "b")
 QUICK = 0.02
 State = dict[str, tuple[int, datetime | None]]

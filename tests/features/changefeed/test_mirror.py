@@ -73,7 +73,7 @@ def test_mirror_keeps_updating_while_connection_pool_is_exhausted(open_storage: 
                 assert [change.key for change in next(watched).changes] == [f"b{number}"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @without_pooler
 def test_mirror_snapshot_is_picklable_and_read_only(storage: MeshStorage) -> None:
     put(storage, a={"via": "b"})
@@ -138,7 +138,7 @@ def test_mirror_with_prefix_contains_only_matching_keys(storage: MeshStorage) ->
         assert {key: entry.value for key, entry in config.items()} == {"gossip.fanout": 3}
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_mirror_readers_see_consistent_snapshot_during_large_changes(storage: MeshStorage) -> None:
     """Each transaction writes its sequence number to all entries, and its changes span several batches."""
 
@@ -204,6 +204,7 @@ def test_mirror_resumes_after_missing_change_log_table_is_restored(storage: Mesh
 # Waiting for changes
 
 
+@pytest.mark.timing
 def test_mirror_wait_reports_earlier_change_and_respects_timeout(storage: MeshStorage) -> None:
     with storage.mirror("routing_table", poll=POLL) as mirror:
         assert not mirror.wait(0)

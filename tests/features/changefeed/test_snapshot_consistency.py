@@ -20,8 +20,6 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 from mesh_storage import Batch, MeshStorage
 from tests.support.helpers import undone
 
-pytestmark = pytest.mark.slow
-
 SECONDS = float(os.environ.get("MESH_STORAGE_TEST_WATCH_SECONDS", "6"))
 UPSERT = "INSERT INTO mesh_state (key, value) VALUES (%s, %s) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
@@ -87,6 +85,7 @@ class Writers:
                 uow.commit()
 
 
+@pytest.mark.heavy
 def test_watch_neither_loses_nor_repeats_changes_with_eight_concurrent_writers(
     mesh_storage: MeshStorage, mesh_storage_url: str
 ) -> None:
@@ -204,6 +203,7 @@ class Interleaved(RuleBasedStateMachine):
             connection.close()
 
 
+@pytest.mark.heavy
 def test_change_feed_matches_committed_data_for_any_transaction_interleaving(
     mesh_storage: MeshStorage, mesh_storage_url: str
 ) -> None:

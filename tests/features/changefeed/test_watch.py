@@ -173,6 +173,7 @@ def test_change_feed_omits_rolled_back_and_no_op_writes(storage: MeshStorage, ra
     assert keys(since(storage, start)) == [("state", "after it")]
 
 
+@pytest.mark.timing
 def test_change_feed_reports_expired_entry_as_deleted(storage: MeshStorage, raw: Raw) -> None:
     start = cursor(storage)
     with storage.begin() as uow:
@@ -243,7 +244,6 @@ def test_cursor_can_be_stored_in_same_transaction_that_reads_changes(storage: Me
 # Large batches
 
 
-@pytest.mark.extended
 def test_watch_splits_large_snapshot_into_batches_of_at_most_1000(storage: MeshStorage, raw: Raw) -> None:
     watch = storage.watch("state", "runtime_config", poll=POLL)
     start = next(watch).cursor
@@ -277,6 +277,7 @@ def test_changes_since_accepts_any_iterable_of_table_names(uow: UnitOfWork) -> N
     assert uow.changes.since(None, iter(("state", "state", "nodes"))).changes == []
 
 
+@pytest.mark.timing
 def test_watch_ends_when_storage_is_closed(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url) as storage:
         watch = storage.watch("state", poll=60)
@@ -290,7 +291,6 @@ def test_watch_ends_when_storage_is_closed(open_storage: Open, mesh_storage_url:
             storage.watch("state")
 
 
-@pytest.mark.extended
 def test_watch_holds_no_connection_between_batches(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage:
         watches = [storage.watch("state", poll=POLL) for _ in range(3)]

@@ -190,6 +190,7 @@ def test_expired_entry_is_treated_as_missing_by_reads_and_writes(uow: UnitOfWork
     assert again.created_at > old.created_at
 
 
+@pytest.mark.timing
 def test_ttl_uses_current_time_not_transaction_start_time(uow: UnitOfWork) -> None:
     uow.state.put("k", b"", ttl=CLOCK_TIMESTAMP)
     assert uow.state.find("k") is None

@@ -143,7 +143,7 @@ def test_lease_is_checked_on_every_commit_of_unit_of_work(storage: MeshStorage, 
         assert [entry.destination for entry in uow.routing_table.stream()] == ["first"]
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_fenced_transaction_can_outlast_ttl_while_lease_is_renewed(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=TTL) as lease:
         by_begin(storage, lease, lambda: time.sleep(TTL.total_seconds() + 0.1))

@@ -62,7 +62,7 @@ def test_lease_is_stored_as_state_entry_and_deleted_on_release(storage: MeshStor
         assert again.token > lease.token
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_lease_is_renewed_until_with_block_ends(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=RENEWED_TTL) as lease:
         first = stored(storage)
@@ -83,7 +83,7 @@ def test_lease_clock_includes_time_while_machine_is_suspended(
         assert not lease.held
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_lease_expires_on_time_when_renewal_is_blocked(
     storage: MeshStorage, raw: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -109,6 +109,7 @@ def test_failed_lease_acquisition_reports_current_holder(storage: MeshStorage) -
             assert other.token > lease.token
 
 
+@pytest.mark.timing
 def test_lease_acquisition_waits_for_full_timeout_before_failing(storage: MeshStorage) -> None:
     with storage.lease("leader", b"node-a", ttl=HOUR):
         begun = time.monotonic()
@@ -116,7 +117,7 @@ def test_lease_acquisition_waits_for_full_timeout_before_failing(storage: MeshSt
         assert time.monotonic() - begun >= 0.5
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_slow_poll_does_not_end_lease_wait_early(storage: MeshStorage, mesh_storage_url: str) -> None:
     with storage.lease("lead", b"1", ttl=30), psycopg.connect(mesh_storage_url) as raw:
         raw.execute("LOCK mesh_state")
@@ -128,6 +129,7 @@ def test_slow_poll_does_not_end_lease_wait_early(storage: MeshStorage, mesh_stor
         assert time.monotonic() - began >= 1.2
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("wait", [None, 30])
 def test_waiting_caller_acquires_lease_soon_after_release(storage: MeshStorage, wait: float | None) -> None:
     def follow() -> tuple[float, int]:
@@ -176,7 +178,7 @@ def test_lease_is_reported_lost_when_overwritten_deleted_or_expired(
     assert not any("secret" in str(vars(each)) for each in caplog.records)
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_lease_logs_acquire_and_release_but_not_single_statement_renewals(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -191,7 +193,7 @@ def test_lease_logs_acquire_and_release_but_not_single_statement_renewals(
     assert not any("secret" in str(vars(each)) for each in caplog.records)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_failed_lease_release_neither_raises_nor_hides_block_exception(
     open_storage: Open, mesh_storage_url: str, raw: Raw
 ) -> None:
@@ -217,7 +219,6 @@ def test_failed_lease_release_neither_raises_nor_hides_block_exception(
         assert not lease.held
 
 
-@pytest.mark.extended
 def test_closing_storage_stops_lease_renewal(
     open_storage: Open, mesh_storage_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -233,7 +234,7 @@ def test_closing_storage_stops_lease_renewal(
             pass
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_lease_works_while_connection_pool_is_exhausted(open_storage: Open, mesh_storage_url: str) -> None:
     with open_storage(mesh_storage_url, pool_size=1) as storage, storage.begin() as uow:
         uow.state.put("k", b"the only connection is in use")
@@ -277,7 +278,7 @@ def test_state_check_rejects_write_with_stale_fencing_token(storage: MeshStorage
     assert stored(storage, "written").value == b"by the next"
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_stalled_transaction_of_lease_holder_is_terminated_to_allow_takeover(
     open_storage: Open, mesh_storage_url: str
 ) -> None:
@@ -329,7 +330,6 @@ def test_renewal_is_due_after_a_third_of_the_ttl(storage: MeshStorage, left: int
         assert lease._pause(SimpleNamespace(left=left)) == pause
 
 
-@pytest.mark.slow
 def test_lease_that_expires_before_the_response_is_released(storage, monkeypatch):
     monkeypatch.setattr(LeaseTerm, "left", 0.0)
     with pytest.raises(StorageTimeoutError, match="expired before"), storage.lease("late", b"a", ttl=3600, wait=0):

@@ -84,7 +84,6 @@ def test_missed_runs_become_one_run_and_a_shorter_interval_applies_at_once(stora
         assert has_run(storage, 2)
 
 
-@pytest.mark.extended
 def test_failed_run_is_rolled_back_logged_retried_and_listed(storage, mesh_storage_url, caplog, capsys):
     errors = [ValueError("secret")]
 
@@ -113,7 +112,7 @@ def test_backoff_is_at_most_the_interval_and_leaves_the_task_overdue(failures):
     assert schedule.due == 50
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_work_may_make_direct_calls_and_exceed_the_idle_timeout(open_storage, mesh_storage_url, raw):
     idle = """SELECT FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'
         AND state_change < now() - interval '1.2 s'"""
@@ -193,7 +192,6 @@ def shift_uptime(raw, *, created, renewed):
     )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("renewed", [None, -60, HOUR], ids=["first start", "service outage", "clock set back"])
 def test_grace_delays_the_first_run(storage, raw, renewed):
     if renewed is not None:
@@ -214,7 +212,7 @@ def test_grace_does_not_delay_a_process_that_joins_a_running_service(storage, ra
             assert has_run(storage)
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 @without_pooler
 def test_grace_applies_again_after_a_database_outage(open_storage, mesh_storage_url, tmp_path, raw):
     live = "SELECT FROM mesh_state WHERE key = %s AND expires_at > now()"
@@ -235,7 +233,7 @@ def test_grace_applies_again_after_a_database_outage(open_storage, mesh_storage_
     assert runs[0] >= recovered + 1.5
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_slow_run_is_logged_while_it_lasts_and_is_not_an_outage(storage, caplog):
     resumed = threading.Event()
     with running(storage, 0.05, lambda _: resumed.wait(60), grace=0.1):
@@ -278,7 +276,6 @@ def test_damaged_schedules_are_listed_with_the_others(mesh_storage, capsys):
     assert "mesh-storage tasks delete" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("open_storage", ["sync"], indirect=True)
 def test_successor_warns_if_it_may_not_end_a_stalled_run(storage, mesh_storage, caplog):
     stalled, resumed = threading.Event(), threading.Event()
@@ -300,7 +297,6 @@ def test_successor_warns_if_it_may_not_end_a_stalled_run(storage, mesh_storage, 
     assert storage.state.count("runs/") == 1
 
 
-@pytest.mark.slow
 @without_pooler
 def test_task_runs_after_failure_to_create_its_schedule(storage, raw):
     body = "IF nextval('calls') = 1 THEN RAISE disk_full; END IF; RETURN NEW;"

@@ -42,7 +42,7 @@ storage.consume("b", handle, concurrency=20, max_attempts=3, poll=0.02, stop=sto
 """
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_message_that_crashes_workers_does_not_dead_letter_other_messages(
     storage: MeshStorage, mesh_storage_url: str
 ) -> None:
@@ -57,7 +57,7 @@ def test_message_that_crashes_workers_does_not_dead_letter_other_messages(
         assert (uow.state.count(), [each.message.id for each in uow.messages.dead().items]) == (9, ["m-0"])
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_consume_runs_1000_concurrent_handlers_on_ten_connections(storage: MeshStorage, mesh_storage_url: str) -> None:
     fleet = [f"device-{number}" for number in range(1000)]
     with storage.begin() as uow:
@@ -89,7 +89,7 @@ def test_consume_runs_1000_concurrent_handlers_on_ten_connections(storage: MeshS
     }
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_idle_consumers_share_one_poll_query_and_wake_on_commit() -> None:
     """This test uses a dedicated server, because a commit in any database wakes the waiting consumers."""
     stop, handled = threading.Event(), threading.Semaphore(0)

@@ -51,7 +51,6 @@ def test_batches_respect_size_and_ordering_keys_even_if_handler_empties_list(sto
 
 
 @pytest.mark.parametrize(("concurrency", "max_attempts"), [(1, 1), (3, 2)])
-@pytest.mark.extended
 def test_failed_batch_dead_letters_only_failing_delivery(storage, caplog, concurrency, max_attempts):
     def handle(_, deliveries):
         if "m-3" in ids(deliveries):
@@ -145,7 +144,7 @@ def test_leases_of_whole_batch_are_extended(storage):
     assert drain(storage, handle, lease=1.5) == [["m-1", "m-2"]]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.parametrize("concurrency", ["1", "4"])
 def test_crashing_message_does_not_dead_letter_its_batch(mesh_storage, mesh_storage_url, raw, concurrency):
     send(mesh_storage, 1, 2, 3)

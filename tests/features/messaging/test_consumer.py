@@ -109,7 +109,7 @@ def test_slow_unit_of_work_warning_reports_caller_location_for_handlers(
     assert all(place.startswith(str(Path(__file__).parents[2])) for place in places)
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_consume_extends_lease_while_handler_is_running(storage: MeshStorage) -> None:
     lease, stop = timedelta(seconds=0.6), threading.Event()
     attempts: list[int] = []
@@ -226,7 +226,7 @@ def test_handler_that_settles_lost_delivery_commits_nothing(storage: MeshStorage
     assert stored(storage) == []
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_batch_leases_are_still_extended_after_handler_acks_early(storage: MeshStorage) -> None:
     stop = threading.Event()
 
@@ -260,7 +260,6 @@ def test_consume_skips_batch_delivery_canceled_by_earlier_handler(storage: MeshS
 # Attempt counting: handler failures count as attempts, but external failures do not
 
 
-@pytest.mark.extended
 def test_consume_retries_unavailable_error_without_counting_attempt(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -296,7 +295,6 @@ def test_lock_timeout_in_handler_does_not_count_as_attempt(open_storage: Open, m
     assert attempts == [1, 1, 1]
 
 
-@pytest.mark.extended
 def test_terminated_session_rolls_back_handler_without_counting_attempt(storage: MeshStorage, raw: Raw) -> None:
     handled: list[tuple[str, int]] = []
 
@@ -354,7 +352,6 @@ def test_worker_crash_counts_attempt_only_for_delivery_being_handled(
     assert handled == [(f"m-{number}", 1) for number in range(1, 6)]
 
 
-@pytest.mark.extended
 def test_stopping_consumer_requeues_unstarted_deliveries_without_counting_attempt(storage: MeshStorage) -> None:
     stop = threading.Event()
 
@@ -478,7 +475,6 @@ def test_stopping_consumer_requeues_batch_even_if_one_message_was_deleted(storag
     assert (backlog(storage).due, backlog(storage).leased) == (3, 0)
 
 
-@pytest.mark.extended
 def test_batch_leases_are_still_extended_after_one_lease_is_lost(storage: MeshStorage, raw: Raw) -> None:
     def end_of(number: int) -> Any:
         return raw.execute("SELECT available_at FROM mesh_deliveries WHERE message_id = %s", [f"m-{number}"]).fetchone()
@@ -495,7 +491,7 @@ def test_batch_leases_are_still_extended_after_one_lease_is_lost(storage: MeshSt
     assert extended == [True]
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_version_conflict_in_handler_is_not_reported_as_lost_lease(
     storage: MeshStorage, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -96,7 +96,7 @@ def test_deliveries_with_repeatedly_expired_leases_are_retried_one_at_a_time(sto
     assert attempts == [[2, 2, 3], [2, 3], [3]]
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_stopping_consumer_waits_for_running_handlers_and_extends_their_leases(storage: MeshStorage, raw: Raw) -> None:
     begun, go_on, stop = threading.Barrier(3), threading.Event(), threading.Event()
 

@@ -5,11 +5,13 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 from mesh_storage import MeshStorage, Message
-from tests.support import both_apis
+from tests.support import kept_storage
 from tests.support.helpers import message, refused
 
 # Shared fixtures
-storage = both_apis.storage
+kept = kept_storage.kept
+mesh_storage_url = kept_storage.mesh_storage_url
+storage = kept_storage.storage
 
 
 @pytest.mark.parametrize(("second", "microsecond"), [(1_800_000_000, 0), (-5, 1), (200_000_000_000, 999_999)])

@@ -45,7 +45,6 @@ def test_send_many_rejects_different_message_with_existing_id(storage: MeshStora
     assert take(storage, 10) == ["m-1"]
 
 
-@pytest.mark.slow
 @pytest.mark.one_server
 def test_keyed_send_avoids_full_scan_when_table_statistics_are_stale(storage: MeshStorage, raw: Raw) -> None:
     raw.execute("VACUUM ANALYZE mesh_deliveries")
@@ -59,7 +58,7 @@ def test_keyed_send_avoids_full_scan_when_table_statistics_are_stale(storage: Me
         assert uow.session.execute(text(query)).scalar_one() - before < 10
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.one_server
 def test_claim_does_not_scan_deliveries_blocked_by_their_key(storage: MeshStorage, raw: Raw) -> None:
     send(storage, 0, key="hot")
@@ -235,7 +234,6 @@ BY_ID: dict[str, Callable[[Any], object]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.one_server
 @pytest.mark.parametrize("name", BY_ID)
 @pytest.mark.parametrize("collation", ["default", "C"])

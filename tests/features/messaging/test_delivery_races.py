@@ -30,7 +30,7 @@ def test_send_waits_for_uncommitted_send_with_same_key(storage: MeshStorage) -> 
     assert take(storage, 10) == ["m-2"]
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_concurrent_ack_and_send_on_one_key_deliver_every_message(storage: MeshStorage) -> None:
     """If the ack and the send missed each other, the key would stay blocked permanently."""
     number, taken = 300, list[str]()

@@ -74,8 +74,8 @@ def random_removal(choose: random.Random, names: list[str], leased: list[Deliver
     return choose.choice(removals)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, 2, 3])
-@pytest.mark.extended
 def test_random_concurrent_queue_operations_never_deadlock_or_deliver_twice(
     storage: MeshStorage, raw: Raw, seed: int
 ) -> None:

@@ -177,7 +177,7 @@ def test_claim_skips_expired_deliveries_and_returns_next_with_same_key(storage: 
     assert (results(storage, 3), in_order(storage)) == ([("b", "done", b"in time")], [["m-4"]])
 
 
-@pytest.mark.extended
+@pytest.mark.timing
 def test_delayed_or_retried_delivery_stops_blocking_key_when_it_expires(storage: MeshStorage) -> None:
     send(storage, 1, key="k", expires=0.05, delay=600)
     send(storage, 2, key="k", expires=2)
@@ -216,7 +216,6 @@ def test_result_stored_by_handler_is_rolled_back_if_handler_raises(storage: Mesh
     )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("key", [None, "k"])
 def test_claim_reaches_live_message_after_large_backlog_of_expired_deliveries(
     storage: MeshStorage, raw: Raw, key: str | None

@@ -5,10 +5,12 @@ from collections import Counter
 import pytest
 
 from mesh_storage import InvalidInputError, Message, Node
-from tests.support import both_apis
+from tests.support import kept_storage
 from tests.support.helpers import refused
 
-storage = both_apis.storage
+kept = kept_storage.kept
+mesh_storage_url = kept_storage.mesh_storage_url
+storage = kept_storage.storage
 
 FLEET = [f"{'gG'[number % 2]}w-{number}" for number in range(260)]
 KEPT = Counter(done=110, dead=105, leased=5, expired=10)

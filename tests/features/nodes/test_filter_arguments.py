@@ -8,10 +8,12 @@ from sqlalchemy.orm import Session
 
 from mesh_storage import InvalidInputError, Mesh, Node, NodeFilters, NodeRepository
 from mesh_storage._features.nodes.listing import COLUMN_FILTERS
-from tests.support import both_apis
+from tests.support import kept_storage
 from tests.support.repository_calls import id_of
 
-storage = both_apis.storage
+kept = kept_storage.kept
+mesh_storage_url = kept_storage.mesh_storage_url
+storage = kept_storage.storage
 
 FILTERS = {
     "mesh_id": id_of("mesh", 1),

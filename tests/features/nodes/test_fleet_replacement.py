@@ -63,7 +63,7 @@ def break_nodes(storage, raw, nodes, wave):
     assert storage.nodes.count(lost=True) == len(nodes)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.one_server
 def test_replacement_leaves_no_failed_call_inherited_command_or_alert(storage, raw):
     with storage.begin() as uow:

@@ -16,8 +16,6 @@ from tests.support.helpers import Raw
 from tests.support.processes import eventually
 from tools import test_matrix
 
-pytestmark = pytest.mark.slow
-
 NODES, HEARTBEATS, BATCH = 10_000, 100_000, 5_000
 
 
@@ -80,6 +78,7 @@ def node_ids(count: int) -> list[str]:
     return [f"node_{number:026}" for number in range(count)]
 
 
+@pytest.mark.heavy
 def test_bulk_heartbeats_use_hot_updates_and_cause_no_bloat(mesh_storage_url: str, raw: Raw) -> None:
     ids, chance = node_ids(NODES), random.Random(1)
     with MeshStorage.open(mesh_storage_url) as storage:

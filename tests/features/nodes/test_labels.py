@@ -189,6 +189,7 @@ def test_node_pickled_without_labels_does_not_erase_them(storage: MeshStorage) -
         assert write(old).labels == storage.nodes.get(stored.id).labels == SITE
 
 
+@pytest.mark.variant
 def test_watches_mirrors_and_the_cache_include_labels(mesh_storage: MeshStorage, redis_url: str) -> None:
     node = mesh_storage.nodes.add(build())
     cursor = mesh_storage.changes.cursor()
@@ -202,7 +203,6 @@ def test_watches_mirrors_and_the_cache_include_labels(mesh_storage: MeshStorage,
         assert [cache.nodes.get(node.id).labels for _ in range(3)] == [SITE] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.one_server
 def test_backup_includes_labels(mesh_storage: MeshStorage, mesh_storage_databases: Databases, tmp_path: Path) -> None:
     node = mesh_storage.nodes.add(build(labels=SITE))

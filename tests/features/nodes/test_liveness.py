@@ -219,7 +219,6 @@ def test_stale_supports_paging_and_can_exclude_deleted_nodes(storage: MeshStorag
         assert [state.node_id for state in uow.node_states.stale(60, existing=True)] == [ids[0], *ids[2:]]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("through_session", [False, True])
 def test_lost_filter_follows_the_latest_state_of_each_node(
     storage: MeshStorage, raw: Raw, through_session: bool

@@ -158,7 +158,6 @@ def full(mesh_storage_databases: Databases) -> Iterator[MeshStorage]:
 
 
 @pytest.mark.parametrize("order_by", ["id", "name", "created"])
-@pytest.mark.extended
 def test_filtered_node_stream_finds_rare_matches_in_sort_order(full: MeshStorage, order_by: str) -> None:
     with full.begin(read_only=True) as uow:
         rare = [f"node-{n:05}" for n in range(4000, 25_000, 4000)]

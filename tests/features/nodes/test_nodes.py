@@ -32,7 +32,6 @@ def test_add_many_returns_nodes_in_input_order(uow: UnitOfWork) -> None:
     assert len({(node.created, node.updated) for node in nodes}) == 1
 
 
-@pytest.mark.slow
 @given(texts=st.lists(st.none() | st.text(st.characters(min_codepoint=1, exclude_categories=["Cs"])), max_size=9))
 @example(["\\N", "\\.", "\\", "a\tb\nc\rd", "", None, "\x0b\x7f\u2028🕸", "\x1f\x1e"])
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])

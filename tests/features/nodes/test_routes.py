@@ -60,5 +60,14 @@ def test_for_node_returns_outgoing_and_bidirectional_routes(uow: UnitOfWork) -> 
     assert uow.routes.for_node(new_id("node")) == []
 
 
+def test_for_node_selects_routes_by_direction(uow: UnitOfWork) -> None:
+    a, b, c = nodes(uow, 3)
+    outgoing = add(uow, a, b, bidirectional=False)
+    incoming = add(uow, b, a, bidirectional=False)
+    both_ways = add(uow, a, c, bidirectional=True)
+    assert {*ids(uow.routes.for_node(a, direction="in"))} == {incoming, both_ways}
+    assert {*ids(uow.routes.for_node(a, direction="both"))} == {outgoing, incoming, both_ways}
+
+
 def test_route_lookups_return_empty_list_for_malformed_node_ids(uow: UnitOfWork) -> None:
     assert uow.routes.between("no id", "x" * 255) == uow.routes.for_node("x" * 255) == []

@@ -58,7 +58,6 @@ def meets(labels: dict[str, str], requirement: Requirement) -> bool:
 
 @settings(deadline=None)
 @given(spelled=st.lists(spelled_requirements(), max_size=3))
-@pytest.mark.extended
 def test_selector_parses_and_selects_like_a_model(fleet: MeshStorage, spelled: list[tuple[str, Requirement]]) -> None:
     selector = ",".join(text for text, _ in spelled)
     requirements = [requirement for _, requirement in spelled]

@@ -15,8 +15,6 @@ from sqlalchemy import text
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
 from tests.support.helpers import LAST, undone
 
-pytestmark = pytest.mark.slow
-
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
 
 steps = st.sampled_from([1] * 10 + [2, 0])
@@ -144,5 +142,6 @@ class Log(RuleBasedStateMachine):
         assert log.count() == len(self.model)
 
 
+@pytest.mark.heavy
 def test_consensus_log_matches_list_model_under_random_operations(shared: MeshStorage) -> None:
     run_state_machine_as_test(lambda: Log(shared), settings=RUNS)  # type: ignore[no-untyped-call]

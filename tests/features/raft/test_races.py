@@ -156,7 +156,7 @@ def verify(group: Any, _: random.Random) -> None:
     assert group.verify() == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @GROUPS
 def test_log_readers_see_consistent_entries_during_concurrent_writes(storage: MeshStorage, name: str) -> None:
     """Two leaders, a compactor, a thread that truncates the log, and three readers run concurrently."""

@@ -10,7 +10,7 @@ from tests.support.platforms import needs_posix
 from tests.support.processes import eventually
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 @needs_posix("the bundled server")
 def test_server_returns_once_it_can_start_and_errors_give_its_reason(tmp_path):
     with MeshStorage.open(f"embedded:{tmp_path}") as storage:

@@ -18,9 +18,7 @@ from tests.chaos.sync_adapter import Entering, finish
 from tests.postgres.embedded.processes import processes_that_name
 from tests.support.processes import eventually
 
-pytestmark = [
-    pytest.mark.slow,
-]
+pytestmark = []
 
 
 class Side(NamedTuple):
@@ -71,6 +69,7 @@ async def backends(storage: Any) -> set[int]:
         return {(await uow.session.execute(text("SELECT pg_backend_pid()"))).scalar_one() for uow in (one, two)}
 
 
+@pytest.mark.heavy
 @both_sides
 def test_forked_children_and_grandchildren_do_not_reuse_parent_connections(side: Side, tmp_path: Path) -> None:
     async def grandchild(storage: Any, of_others: set[int]) -> bytes:
@@ -110,6 +109,7 @@ def test_forked_children_and_grandchildren_do_not_reuse_parent_connections(side:
     assert eventually(lambda: not processes_that_name(tmp_path / "mesh"))
 
 
+@pytest.mark.heavy
 @both_sides
 def test_forked_child_keeps_working_after_parent_closes_storage(side: Side, tmp_path: Path) -> None:
     (begun, begin), (closed, close) = os.pipe(), os.pipe()

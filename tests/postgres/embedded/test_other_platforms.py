@@ -58,7 +58,7 @@ def kill_supervisor(home: Path) -> int:
     return postmaster(home)
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_readme_example_runs_on_macos(temporary: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     code, output = re.search(r"```python\n(.*?)```\s+```text\n(.*?)```", readme, re.DOTALL).groups()
@@ -67,14 +67,14 @@ def test_readme_example_runs_on_macos(temporary: Path) -> None:
     assert list(temporary.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 def test_demo_runs_on_macos(temporary: Path) -> None:
     subprocess.run([*LIKE_MACOS, ROOT / "examples" / "mesh_day.py", "--picture", "day.svg"], check=True)
     assert "<svg" in Path("day.svg").read_text(encoding="utf-8")
     assert eventually(lambda: not processes_that_name(temporary))
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_ps
 @pytest.mark.parametrize("parent", ["var", "private"], ids=["same path", "other path"])
 @pytest.mark.usefixtures("temporary")
@@ -88,7 +88,7 @@ def test_killed_supervisor_is_replaced_on_macos(tmp_path: Path, parent: str) -> 
     assert eventually(lambda: postmaster(home) is None)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_ps
 @pytest.mark.usefixtures("temporary")
 @needs_linux("the previous release cannot start a server elsewhere")
@@ -103,7 +103,7 @@ def test_killed_supervisor_of_previous_release_is_replaced_on_macos(tmp_path: Pa
     assert eventually(lambda: postmaster(home) is None)
 
 
-@pytest.mark.slow
+@pytest.mark.heavy
 @needs_ps
 @pytest.mark.parametrize("pid_file", ["copied", "stale"])
 @pytest.mark.usefixtures("temporary")
@@ -120,7 +120,7 @@ def test_server_named_in_pid_file_of_another_cluster_keeps_running(tmp_path: Pat
     assert eventually(lambda: postmaster(home) is None)
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_server_starts_with_an_invalid_locale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LC_ALL", "no_SUCH.locale")
     with closing(EmbeddedServer.open(tmp_path)):
@@ -137,7 +137,6 @@ def test_bundled_server_is_refused_on_windows(tmp_path: Path, monkeypatch: pytes
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.extended
 def test_bundled_server_is_importable_without_posix_modules() -> None:
     python(
         "import socket, sys, mesh_storage._postgres.connect.libpq_env\n"

@@ -14,8 +14,6 @@ from tests.postgres.replicas.conftest import Open, put, read, read_from, reasons
 from tests.support.postgres_servers import PASSWORD, PostgresServer, Replication, execute, reconfigure
 from tests.support.processes import eventually
 
-pytestmark = pytest.mark.slow
-
 FILL = "INSERT INTO mesh_state (key, value) SELECT i, repeat('x', 100)::bytea FROM generate_series(1, 9999) i"
 """A statement that advances one server's WAL past the WAL of the other servers."""
 
@@ -33,6 +31,7 @@ def fail_over(servers: Replication, storage: MeshStorage, *followers: PostgresSe
     storage.run(write, within=30.0)
 
 
+@pytest.mark.heavy
 def test_promoted_standby_is_no_longer_used_for_replica_reads(own_servers: Replication, opens: Open) -> None:
     primary, (gone, other) = own_servers.primary, own_servers.standbys
     with opens(own_servers, replica_timeout=1.0) as storage:
@@ -49,6 +48,8 @@ def test_promoted_standby_is_no_longer_used_for_replica_reads(own_servers: Repli
         assert [each.error is None for each in storage.health().replicas] == [False, True]
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("failover")
 def test_replica_reads_follow_new_primary_after_failover(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     url = own_servers.url(old, new, other, target_session_attrs="read-write")
@@ -66,6 +67,7 @@ def test_replica_reads_follow_new_primary_after_failover(own_servers: Replicatio
         assert read(storage, max_lag=timedelta(seconds=5))[0] == b"after"
 
 
+@pytest.mark.heavy
 def test_unprivileged_role_reads_from_primary_until_standby_checkpoints_after_failover(
     own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -90,6 +92,7 @@ def test_unprivileged_role_reads_from_primary_until_standby_checkpoints_after_fa
         assert read(storage, after=position) == (b"new", other.port)
 
 
+@pytest.mark.heavy
 def test_standby_that_follows_old_primary_is_not_used_for_reads(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     own_servers.await_replay()
@@ -105,6 +108,7 @@ def test_standby_that_follows_old_primary_is_not_used_for_reads(own_servers: Rep
         assert storage.health().replicas[-1].lag_bytes is None, "of a timeline that has branched off"
 
 
+@pytest.mark.heavy
 def test_standby_switched_to_another_primary_is_no_longer_read(own_servers: Replication, opens: Open) -> None:
     primary, (new, other) = own_servers.primary, own_servers.standbys
     with opens(own_servers, replica_url=own_servers.url(other), replica_timeout=0.5) as storage:
@@ -121,6 +125,7 @@ def test_standby_switched_to_another_primary_is_no_longer_read(own_servers: Repl
         assert (health.lag_bytes, type(health.error)) == (None, UnavailableError)
 
 
+@pytest.mark.heavy
 def test_demoted_primary_rejects_read_position_from_new_primary(own_servers: Replication, opens: Open) -> None:
     new = own_servers.standbys[0]
     own_servers.await_replay()
@@ -133,6 +138,8 @@ def test_demoted_primary_rejects_read_position_from_new_primary(own_servers: Rep
             read(storage, after=position)
 
 
+@pytest.mark.heavy
+@pytest.mark.guarantee("failover")
 def test_read_after_position_lost_in_failover_raises_conflict(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     for standby in (new, other):

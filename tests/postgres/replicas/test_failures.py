@@ -42,8 +42,6 @@ from tests.support.postgres_servers import PostgresServer, Replication, execute,
 from tests.support.processes import eventually, holds_in_a_child
 from tests.support.timing import assert_best_time
 
-pytestmark = pytest.mark.slow
-
 READING: dict[str, Any] = {"read_only": True, "replica": True}
 
 
@@ -59,6 +57,7 @@ def frozen(*servers: PostgresServer) -> Generator[float]:
             server.thaw()
 
 
+@pytest.mark.heavy
 def test_reads_fall_back_to_primary_when_replicas_crash(
     own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -83,6 +82,7 @@ def test_reads_fall_back_to_primary_when_replicas_crash(
         assert eventually(lambda: read(storage)[1] != primary.port, 30)
 
 
+@pytest.mark.heavy
 def test_reads_use_primary_when_replicas_are_down_at_startup(own_servers: Replication, opens: Open) -> None:
     for standby in own_servers.standbys:
         standby.stop()
@@ -92,6 +92,7 @@ def test_reads_use_primary_when_replicas_are_down_at_startup(own_servers: Replic
             assert read(storage, **asked) == (b"alone", own_servers.primary.port)
 
 
+@pytest.mark.heavy
 def test_replicas_serve_reads_while_primary_is_down(own_servers: Replication, opens: Open) -> None:
     with opens(own_servers, replica_timeout=1.0) as storage:
         position = put(storage, b"kept")
@@ -105,6 +106,7 @@ def test_replicas_serve_reads_while_primary_is_down(own_servers: Replication, op
             read(storage, max_lag=timedelta(seconds=0.1))
 
 
+@pytest.mark.heavy
 def test_frozen_primary_does_not_stall_replica_reads(
     own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -130,6 +132,7 @@ def test_frozen_primary_does_not_stall_replica_reads(
     assert_best_time(2.0, begin_reading)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("replica_timeout", "timeout", "limit"), [(1.0, None, 6.0), (10.0, 3.0, 9.0)])
 def test_frozen_replicas_cause_one_timeout_before_reads_use_primary(
     own_servers: Replication, opens: Open, replica_timeout: float, timeout: float | None, limit: float
@@ -224,6 +227,7 @@ def test_read_falls_back_to_primary_when_replica_is_missing_table(
     assert reasons(caplog) == ["failed"]
 
 
+@pytest.mark.heavy
 def test_reads_stay_consistent_while_replicas_pause_and_restart(own_servers: Replication) -> None:
     with MeshStorage.open(settings=settings_of(own_servers, replica_timeout=0.5)) as storage:
         written = [put(storage, b"0")]
@@ -262,6 +266,7 @@ def test_forked_child_opens_separate_replica_connections(servers: Replication) -
         assert read_from(servers.standbys, storage, after=position) == b"forked"
 
 
+@pytest.mark.timing
 def test_canceling_task_waiting_for_replica_leaks_no_connection(servers: Replication) -> None:
     async def main() -> None:
         pause(*servers.standbys)
@@ -314,6 +319,7 @@ def test_primary_fallback_that_outlives_its_unit_of_work_leaks_no_connection(ser
     asyncio.run(main())
 
 
+@pytest.mark.heavy
 def test_health_reports_replica_of_another_server(servers, programs, monkeypatch):
     monkeypatch.setattr("mesh_storage.health.TIMEOUT_S", 60)
     with (

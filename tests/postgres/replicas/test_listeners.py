@@ -7,8 +7,6 @@ from tests.postgres.replicas.conftest import put
 from tests.support.helpers import listening
 from tests.tenants.conftest import RECIPES, acting_as
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("recipe", ["begin", "checkout", "checkout without commit", "nested statement"])
 def test_replica_read_runs_as_its_tenant_and_sees_its_position(opens, servers, recipe):

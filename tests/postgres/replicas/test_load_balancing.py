@@ -5,13 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import ExitStack
 
-import pytest
-
 from mesh_storage import MeshStorage
 from tests.postgres.replicas.conftest import port_of, ports, settings_of
 from tests.support.postgres_servers import Replication
-
-pytestmark = pytest.mark.slow
 
 CONNECTIONS = 4
 

@@ -28,8 +28,6 @@ from tests.support.both_apis import opener
 from tests.support.helpers import refused
 from tests.support.postgres_servers import Replication, execute
 
-pytestmark = pytest.mark.slow
-
 PROCESSES = int(os.environ.get("REPLICAS_PROCESSES") or 8)
 TRIES = int(os.environ.get("REPLICAS_TRIES") or 600)
 SECONDS = float(os.environ.get("REPLICAS_SECONDS") or 0.5)
@@ -97,6 +95,7 @@ def in_processes(servers: Replication, works: list[Callable[[MeshStorage], Outco
     return total
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 def test_replica_read_after_commit_position_is_never_stale_across_processes(programs: Path) -> None:
     pipes = [Pipe(duplex=False) for _ in range(PROCESSES)]
@@ -124,6 +123,7 @@ def test_replica_snapshot_is_taken_after_requested_position_is_replayed(
         assert read_from(servers.standbys, replicated, **given) == value
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(("options", "durability"), [("", "relaxed"), ("-csynchronous_commit=off", "strict")])
 @pytest.mark.parametrize("whose", ["unit of work", "storage"])
 def test_replica_read_after_asynchronous_commit_position_sees_that_commit(

@@ -25,8 +25,6 @@ from tests.support.processes import eventually
 from tests.support.timing import assert_best_time
 from tests.telemetry.recorder import Recorder
 
-pytestmark = pytest.mark.slow
-
 POOL = "db.client.connection.pool.name"
 READING: dict[str, Any] = {"read_only": True, "replica": True}
 
@@ -90,6 +88,7 @@ def test_read_after_position_picks_replica_that_has_replayed_it(replicated: Mesh
         assert read(replicated, after=position) == (b"on the other", servers.standbys[1].port)
 
 
+@pytest.mark.timing
 def test_read_falls_back_to_primary_when_replicas_lag(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -134,6 +133,7 @@ def test_short_caller_timeout_does_not_mark_replica_as_failed(replicated: MeshSt
     assert read_from(servers.standbys, replicated) == b"in time"
 
 
+@pytest.mark.timing
 def test_max_lag_excludes_replicas_that_are_too_far_behind(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -168,6 +168,7 @@ def test_max_lag_is_enforced_after_machine_suspend(
         assert read(storage, max_lag=timedelta(minutes=1)) == (b"meanwhile", servers.primary.port)
 
 
+@pytest.mark.timing
 def test_replicas_of_idle_primary_are_not_considered_lagging(
     replicated: MeshStorage, servers: Replication, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -190,6 +191,7 @@ def caught_up(storage: MeshStorage, *numbers: int) -> Health:
     return seen[-1]
 
 
+@pytest.mark.timing
 def test_health_reports_lag_of_each_replica(replicated: MeshStorage, servers: Replication) -> None:
     put(replicated, b"healthy")
     health = caught_up(replicated, 0, 1)
@@ -205,6 +207,7 @@ def test_health_reports_lag_of_each_replica(replicated: MeshStorage, servers: Re
     assert lagging.lag >= timedelta(seconds=0.1)
 
 
+@pytest.mark.timing
 def test_metrics_cover_replica_pools_and_fallbacks_to_primary(servers: Replication, opens: Open) -> None:
     recorder = Recorder()
     with opens(servers, recorder.telemetry(), replica_timeout=2.0, replica_pool_size=3) as storage:
@@ -253,6 +256,7 @@ def test_replica_read_uses_primary_when_no_replica_is_configured(
     assert storage.health().replicas == ()
 
 
+@pytest.mark.timing
 def test_embedded_server_rejects_replica_url(tmp_path: Path) -> None:
     settings = Settings(url=SecretStr(f"embedded:{tmp_path / 'mesh'}"), replica_url=SecretStr("postgresql://db2"))
     with pytest.raises(ConfigurationError, match="replica_url"):
@@ -278,6 +282,7 @@ def test_select_only_role_can_read_from_replicas(servers: Replication, opens: Op
         execute(servers.primary, "DROP ROLE reader")
 
 
+@pytest.mark.timing
 def test_read_falls_back_to_primary_when_replica_pools_are_exhausted(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:

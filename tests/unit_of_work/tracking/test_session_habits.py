@@ -130,7 +130,7 @@ with MeshStorage.open(sys.argv[1]) as storage:
 """
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @pytest.mark.usefixtures("storage")
 def test_clear_mappers_leaves_application_models_usable_and_is_named_as_the_cause(url):
     output = subprocess.check_output([sys.executable, "-c", AFTER_CLEAR_MAPPERS, url], text=True)

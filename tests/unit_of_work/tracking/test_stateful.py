@@ -342,14 +342,14 @@ def other_url(mesh_storage_databases):
         yield made
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 @pytest.mark.parametrize("track_changes", [True, False])
 @pytest.mark.parametrize(
     ("api", "examples"),
     [
-        ("sync", 8),
-        pytest.param("sync", 100, marks=pytest.mark.extended),
-        pytest.param("asyncio", 30, marks=pytest.mark.extended),
+        pytest.param("sync", 8, marks=pytest.mark.guarantee("Session equivalence")),
+        ("sync", 100),
+        ("asyncio", 30),
     ],
 )
 def test_repositories_match_plain_session_or_report_the_difference(url, other_url, api, examples, track_changes):

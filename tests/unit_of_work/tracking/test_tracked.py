@@ -335,7 +335,7 @@ def test_commit_unloads_only_relationships_that_have_become_untrue(storage):
     assert list_ids(racks[1].units) == [3, 9]
 
 
-@pytest.mark.extended
+@pytest.mark.heavy
 def test_stream_that_changes_its_objects_keeps_few_of_them(url, storage):
     storage.nodes.add_many(new_node(f"n{number}") for number in range(3000))
     references = []

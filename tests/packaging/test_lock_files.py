@@ -1,4 +1,4 @@
-"""Check that requirements-demo.lock is a small subset of requirements.lock. `make lock` regenerates both files."""
+"""Check that the smaller lock files are subsets of requirements.lock. `make lock` regenerates them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -25,9 +26,10 @@ def package_names(requirements: Iterable[object]) -> set[str]:
     return {canonicalize_name(Requirement(entry).name) for entry in requirements if isinstance(entry, str)}
 
 
-def test_demo_lock_has_same_versions_and_hashes_as_full_lock() -> None:
-    demo, full = read_pins("requirements-demo.lock"), read_pins("requirements.lock")
-    assert [pin for pin, hashes in demo.items() if not hashes or hashes != full.get(pin)] == []
+@pytest.mark.parametrize("filename", ["requirements-demo.lock", "requirements-test.lock"])
+def test_small_lock_has_same_versions_and_hashes_as_full_lock(filename: str) -> None:
+    full = read_pins("requirements.lock")
+    assert [pin for pin, hashes in read_pins(filename).items() if not hashes or hashes != full.get(pin)] == []
 
 
 def test_demo_lock_contains_library_and_demo_dependencies() -> None:
@@ -38,5 +40,5 @@ def test_demo_lock_contains_library_and_demo_dependencies() -> None:
 
 def test_demo_lock_contains_no_development_tools() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
-    development = package_names([*extras["dev"], *extras["dev-tests"]])
+    development = package_names([*extras["dev"], *extras["dev-core"], *extras["dev-tests"]])
     assert development.isdisjoint(package_names(read_pins("requirements-demo.lock")))
