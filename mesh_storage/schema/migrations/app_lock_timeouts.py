@@ -14,7 +14,11 @@ _COMMITTING_TIMEOUT_MS = 5000
 """The lock timeout for a procedure or script that commits. Such a statement cannot be retried, but can block other
 sessions."""
 _SUMMARY_LENGTH = 100
-_QUOTED_OR_COMMENT = re.compile(r"""(?P<quoted>"(?:[^"]|"")*"|'(?:[^']|'')*')|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_QUOTED_OR_COMMENT = re.compile(
+    r"""(?P<quoted> "[^"]*" | \b[eE]'(?:[^'\\]|\\.|'')*' | '[^']*' | (?<![\w$])(?P<tag>\$\w*\$).*?(?P=tag))
+    | --[^\n\r]* | /\*.*?\*/""",
+    re.DOTALL | re.VERBOSE,
+)
 # The statements matched here wait only for SHARE UPDATE EXCLUSIVE locks or for other transactions, so they block no
 # reader or writer. DETACH PARTITION is an exception, because its last step locks the detached partition. DETACH
 # PARTITION is matched anyway, because it cannot simply be retried after an interruption.
@@ -27,8 +31,8 @@ _NON_BLOCKING = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_COMMITTING_BLOCK = re.compile(r"\bCALL\b|(?<!ON )\bCOMMIT\b", re.IGNORECASE)
-_COMMITTING_SCRIPT = re.compile(r"(^|;) ?(CALL|COMMIT|END)\b", re.IGNORECASE)
+_COMMITTING_BLOCK = re.compile(r"\bCALL\b|\bCOMMIT\b(?!\s+(DROP|DELETE|PRESERVE))", re.IGNORECASE)
+_COMMITTING_SCRIPT = re.compile(r"(^|;) ?(CALL|COMMIT|END|PREPARE TRANSACTION)\b", re.IGNORECASE)
 
 
 def single_attempt_timeout_ms(statement: str) -> int | None:
@@ -36,12 +40,14 @@ def single_attempt_timeout_ms(statement: str) -> int | None:
     keywords = _keywords(statement)
     if _NON_BLOCKING.match(keywords):
         return lock_timeouts.non_blocking_timeout_ms()
-    if re.match(r"DO\b", keywords, re.IGNORECASE):
-        # Without dollar quoting, the body of the DO block is a string literal.
-        commits = _COMMITTING_BLOCK.search(keywords if "$" in keywords else statement)
-    else:
-        commits = _COMMITTING_SCRIPT.search(keywords)
-    return _COMMITTING_TIMEOUT_MS if commits else None
+    is_block = re.match(r"[; ]*DO\b", keywords, re.IGNORECASE)
+    has_nested_comment = re.search(r"/\*(?:(?!\*/).)*/\*", statement, re.DOTALL)  # It could hide any keyword.
+    commits = _COMMITTING_SCRIPT.search(keywords) or (is_block and _COMMITTING_BLOCK.search(statement))
+    return _COMMITTING_TIMEOUT_MS if commits or has_nested_comment else None
+
+
+def may_undo_settings(statement: str) -> bool:
+    return bool(re.search(r"(^|;) ?(ROLLBACK(?! TO )|ABORT|RESET ALL)", _keywords(statement), re.IGNORECASE))
 
 
 def summary(statement: str) -> str:

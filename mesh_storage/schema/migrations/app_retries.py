@@ -1,0 +1,229 @@
+"""Repeat an application's revision after a lock timeout, but only if the server proves that it was rolled back.
+
+Each transaction sets a parameter, whose value the server keeps only if it commits, in whatever way. Unlike a savepoint
+or a query for the transaction's id, this does not rule out SET TRANSACTION. After a commit, only the statements of the
+current transaction are repeated.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from copy import deepcopy
+from functools import partial
+from operator import methodcaller
+from typing import Any
+from uuid import uuid4
+from weakref import WeakSet
+
+import psycopg
+import sqlalchemy
+import sqlalchemy.event
+from psycopg.pq import TransactionStatus
+
+from mesh_storage._adapters.psycopg import observing_requests
+from mesh_storage.errors import StorageTimeoutError
+from mesh_storage.schema.migrations import app_lock_timeouts, lock_timeouts, runner
+
+logger = logging.getLogger("mesh_storage")
+
+_SAVEPOINT = "SAVEPOINT mesh_storage_retry"
+_CHANGE_TIMEOUT = (
+    "SELECT set_config('lock_timeout', '{1}', false) WHERE current_setting('lock_timeout')::interval = '{0}ms'"
+)
+
+
+class RetryGuard:
+    """Executes the statements of a psycopg connection, and knows which of them may be repeated."""
+
+    def __init__(self, connection: sqlalchemy.Connection, *, is_retry: bool) -> None:
+        self.connection = connection
+        self.driver: Any = connection.connection.driver_connection
+        self.revision: str | None = None
+        self.can_restart = False
+        """Whether all work of the revision is in its first transaction."""
+        self._is_retry = is_retry
+        self._mark: str | None = None
+        """The value that the transaction has set, or None if another transaction has followed it."""
+        self._calls: list[Callable[[Any], object]] | None = None
+        """The statements of a later transaction, or None if repeating them might not give the same result."""
+
+    def start(self, revision: str) -> None:
+        self.revision = revision
+        self.can_restart = not self.driver.autocommit
+        if self.can_restart:
+            if self._is_retry:
+                self.connection.commit()  # Alembic has just read its version, which would rule out SET TRANSACTION.
+            self._set_mark()
+
+    def note_request(self) -> None:
+        """Record any use of the connection, including one through the driver, which a replay would omit."""
+        self._calls = None
+        if self._is_idle():
+            self._mark = None
+
+    def roll_back(self) -> bool:
+        """Roll back, and return whether the server confirms that nothing was committed since the mark."""
+        mark = self._mark
+        self.connection.connection.rollback()
+        is_undone = _try_statement(self.connection, f"SELECT 1 WHERE current_setting('mesh_storage.mark') <> '{mark}'")
+        self.connection.connection.rollback()
+        return mark is not None and is_undone
+
+    def execute(self, cursor: Any, method: str, statement: str, parameters: list[Any]) -> None:
+        """Execute a statement. If the revision has committed before, also repeat it after a lock timeout."""
+        if self._is_idle():
+            self.can_restart = False
+            if self.driver.autocommit:
+                self._execute_alone(cursor, methodcaller(method, statement, *parameters), statement)
+                return
+            self._set_mark()
+            self._calls = [self._set_mark]
+        if app_lock_timeouts.may_undo_settings(statement):
+            self._mark = None
+        calls = self._calls
+        try:
+            if calls is not None:
+                calls.append(methodcaller(method, statement, *deepcopy(parameters)))  # The revision may reuse them.
+        except TypeError:
+            calls = None
+        if calls is None:
+            getattr(cursor, method)(statement, *parameters)
+        else:
+            self._retry(cursor, calls, self.roll_back)
+            self._calls = calls if cursor.description is None else None  # Later statements may depend on these rows.
+
+    def _execute_alone(self, cursor: Any, call: Callable[[Any], object], statement: str) -> None:
+        if (timeout_ms := app_lock_timeouts.single_attempt_timeout_ms(statement)) is None:
+            # The server's error means that it has rolled back a statement that cannot commit by itself.
+            self._retry(cursor, [call], lambda: _try_statement(self.connection, "ROLLBACK"))
+            if not self._is_idle():  # The statement was BEGIN.
+                self._set_mark()
+                self._calls = [call, self._set_mark]
+            return
+        usual_ms = lock_timeouts.LOCK_TIMEOUT_MS
+        is_changed = _try_statement(self.connection, _CHANGE_TIMEOUT.format(usual_ms, timeout_ms))
+        try:
+            call(cursor)
+        except runner.IN_USE as error:
+            self.roll_back()
+            part = f"{app_lock_timeouts.summary(statement)} may have committed too, for example an invalid index. "
+            raise describe_partial_commit(self.revision, part) from error
+        finally:
+            if is_changed:
+                _try_statement(self.connection, _CHANGE_TIMEOUT.format(timeout_ms, usual_ms))
+
+    def _retry(self, cursor: Any, calls: list[Callable[[Any], object]], roll_back: Callable[[], bool]) -> None:
+        """Execute the last of the calls, and all of them again after each lock timeout."""
+        pending = calls[-1:]
+
+        def attempt() -> None:
+            try:
+                for call in pending:
+                    call(cursor)
+            except runner.IN_USE as error:
+                if not roll_back():
+                    raise describe_partial_commit(self.revision) from error
+                pending[:] = calls
+                raise
+
+        try:
+            runner.retry_while_locked(attempt, partial(log_retry, f"a transaction of revision {self.revision}"))
+        except runner.IN_USE as error:
+            raise describe_partial_commit(self.revision) from error
+
+    def _set_mark(self, _cursor: object = None) -> None:
+        mark = uuid4().hex
+        self._mark = mark if _try_statement(self.connection, f"SET mesh_storage.mark TO '{mark}'") else None
+
+    def _is_idle(self) -> bool:
+        return bool(self.driver.info.transaction_status == TransactionStatus.IDLE)
+
+
+def _try_statement(connection: sqlalchemy.Connection, statement: str) -> bool:
+    """Return whether a statement succeeds, with a row if it is a query. The next one reports a lost connection."""
+    try:
+        cursor = connection.connection.cursor()
+        cursor.execute(statement)
+        return cursor.description is None or bool(cursor.fetchall())
+    except psycopg.Error:
+        return False
+
+
+def log_retry(subject: str) -> None:
+    logger.warning("retrying %s, which was rolled back after a lock timeout", subject, extra={"event": "retry"})
+
+
+def describe_partial_commit(revision: str | None, detail: str = "") -> StorageTimeoutError:
+    return StorageTimeoutError(
+        f"revision {revision} hit the lock timeout after it had committed part of its work, and the rest cannot be "
+        "retried, for example because it has read rows. Its statements up to its last commit are committed, but the "
+        f"revision is not recorded. {detail}End the blocking transactions, undo the committed part unless it is safe "
+        "to repeat, and run the migration again"
+    )
+
+
+_engines = WeakSet[sqlalchemy.Engine]()
+_guard: ContextVar[RetryGuard | None] = ContextVar("guard", default=None)
+
+
+@contextmanager
+def guarding(connection: sqlalchemy.Connection, *, is_retry: bool) -> Generator[RetryGuard]:
+    """Let a lock timeout leave the block only if the caller may run the current revision again."""
+    # These listeners need an engine, not a connection. They stay, because other threads may be calling them.
+    if connection.engine not in _engines:  # `event.contains` can mistake an engine for a collected one.
+        _engines.add(connection.engine)
+        for event, listener in _LISTENERS.items():
+            sqlalchemy.event.listen(connection.engine, event, listener)
+    guard = RetryGuard(connection, is_retry=is_retry)
+    token = _guard.set(guard)
+    sqlalchemy.event.listen(connection, "begin", _set_lock_timeout)
+    try:
+        with observing_requests(guard.driver, guard.note_request):
+            yield guard
+    except Exception as error:
+        if runner.is_lock_timeout(error) and guard.revision and not (guard.can_restart and guard.roll_back()):
+            raise describe_partial_commit(guard.revision) from error
+        raise
+    finally:
+        sqlalchemy.event.remove(connection, "begin", _set_lock_timeout)
+        _guard.reset(token)
+
+
+@contextmanager
+def in_savepoint(connection: sqlalchemy.Connection, get_revision: Callable[[], str | None]) -> Generator[None]:
+    """Do the same for all revisions together, in the caller's transaction, which a revision may commit."""
+    connection.exec_driver_sql(_SAVEPOINT)
+    try:
+        yield
+    except BaseException as error:
+        if not connection.invalidated and not _try_statement(connection, f"ROLLBACK TO {_SAVEPOINT}"):
+            connection.connection.rollback()
+            if runner.is_lock_timeout(error):
+                raise describe_partial_commit(get_revision()) from error
+        raise
+
+
+def _set_lock_timeout(connection: sqlalchemy.Connection) -> None:
+    connection.exec_driver_sql(f"SET lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
+
+
+def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
+    *parameters, context = arguments
+    guard = _guard.get()
+    if guard is None or guard.revision is None or context is None:
+        return False
+    if context.root_connection is not guard.connection:  # Reflection may use a second connection, but only reads.
+        guard.can_restart &= statement.lstrip().upper().startswith(("SELECT", "SHOW"))
+        return False
+    guard.execute(cursor, method, statement, parameters)
+    return True
+
+
+_LISTENERS: dict[str, Any] = {
+    "do_execute": partial(_execute, "execute"),
+    "do_executemany": partial(_execute, "executemany"),
+    "do_execute_no_params": partial(_execute, "execute"),
+}
