@@ -7,13 +7,18 @@ import logging
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
+from itertools import chain, product
 from pathlib import Path
 
+from mesh_storage.errors import ConfigurationError
 from mesh_storage.settings import env_file
 
 logger = logging.getLogger("mesh_storage")
 
+Files = Sequence[str | Path] | None
+"""The `.env` files to read, or None for the environment."""
 PREFIX = "MESH_STORAGE_"
 _TEST_PREFIX = "TEST_"
 """The prefix, after `MESH_STORAGE_`, of the variables that configure `mesh_storage.testing`."""
@@ -28,52 +33,52 @@ See "Discovering services" in the Kubernetes manual.
 
 
 def read(
-    aliases: Mapping[str, Sequence[str]], prefix: str, files: str | Path | Sequence[str | Path] | None
+    aliases: Mapping[str, Sequence[str]], prefix: str, files: Files, encoding: str | None = None
 ) -> dict[str, str]:
-    """Return the settings from the environment variables and the `.env` files. `aliases` has a key for each setting.
-
-    Environment variables take precedence over the files, and empty values are ignored. Variables that have the prefix
-    but do not match a setting are ignored with a warning.
-    """
+    """Return the values of the settings that are the keys of `aliases`."""
     # Later names take precedence.
     settings = {
         name.upper(): setting for setting, others in aliases.items() for name in (prefix + setting, *reversed(others))
     }
-    # An application's own prefix may also be that of variables which are no concern of the library.
-    own_prefix = prefix if prefix == PREFIX else None
-    variables: dict[str, str] = {}
-    for file in [files] if isinstance(files, (str, Path)) else files or ():
-        variables |= env_file.read(file, own_prefix, settings)
+    given = _read_variables(rf"(?<!\w)(?:{'|'.join(map(re.escape, settings))})(?![\w.-])", prefix, files, encoding)
+    return {setting: given[name] for name, setting in settings.items() if name in given}
+
+
+def _read_variables(pattern: str, prefix: str, files: Files, encoding: str | None = None) -> dict[str, str]:
+    """Return the variables whose names match, unless they are empty or come from Kubernetes."""
     # If a variable exists in both uppercase and lowercase, the uppercase variable wins.
-    environment = {name.upper(): value for name, value in sorted(os.environ.items(), reverse=True) if value.strip()}
-    values: dict[str, str] = {}
-    unknown_names: set[str] = set()
-    for source in (variables, environment):
-        given = {
-            name: value
-            for name, value in source.items()
-            if (name.startswith(prefix) or name in settings)
-            and value.strip()
-            and not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
-        }
-        values |= {setting: given[name] for name, setting in settings.items() if name in given}
-        unknown_names |= {name.removeprefix(prefix) for name in given.keys() - settings.keys()}
-    if prefix and (names := sorted(name for name in unknown_names if _is_unknown(name, aliases))):
-        _warn(tuple(names), frozenset(aliases), prefix)
-    return values
+    environment = sorted(os.environ.items(), reverse=True) if files is None else ()
+    variables = {name.upper(): value for name, value in environment if value.strip()}
+    for file in files or ():
+        variables |= env_file.read(file, pattern, encoding)
+    return {
+        name: value
+        for name, value in variables.items()
+        if re.match(pattern, name) and value.strip()
+        if not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
+    }
 
 
-def misnamed_url(known: Collection[str], prefix: str) -> str | None:
-    """Find an environment variable that has the prefix and contains a PostgreSQL URL, but is not a known setting.
+def warn_of_unknown(
+    aliases: Mapping[str, Sequence[str]], own: Collection[str], prefix: str, files: Files, encoding: str | None
+) -> None:
+    """Warn about variables that have the prefix, but are no setting. `own` are the fields that a subclass has added."""
+    # In a file, an application's own prefix may also be that of variables which are no concern of the library.
+    if prefix == PREFIX or (prefix and files is None):
+        pattern = re.escape(prefix) + "".join(f"(?!{name.upper()})" for name in own)
+        given = _read_variables(pattern, prefix, files, encoding).keys() - map(str.upper, chain(*aliases.values()))
+        names = sorted(name.removeprefix(prefix) for name in given)
+        if names := [name for name in names if _is_unknown(name, aliases)]:
+            _warn(tuple(names), frozenset(aliases), prefix)
 
-    Returns the variable's name, or None if there is none. With another prefix, the library's own URL also counts.
-    """
-    if prefix != PREFIX and os.environ.get(f"{PREFIX}URL", "").strip():
-        return f"{PREFIX}URL"
-    for name, value in sorted(os.environ.items()):
-        setting = name.upper().removeprefix(prefix)
-        if name.upper().startswith(prefix) and _is_unknown(setting, known) and value.strip().startswith("postgres"):
-            return name
+
+def misnamed_url(known: Collection[str], prefix: str, files: Files) -> str | None:
+    """Return the name of a variable that has either prefix and a PostgreSQL URL, but is not a known setting."""
+    for start, source in product((prefix, PREFIX), (None, files)):
+        with suppress(ConfigurationError):
+            for name, value in sorted(_read_variables(re.escape(start), start, source).items()):
+                if _is_unknown(name.removeprefix(start), known) and value.strip().startswith("postgres"):
+                    return name
     return None
 
 
