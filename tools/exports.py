@@ -7,6 +7,7 @@ The script reads the source code instead of importing it, because the package ma
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
@@ -48,7 +49,10 @@ def format_exports(modules: dict[str, str]) -> str:
 def format_lazy_exports(modules: dict[str, str]) -> str:
     """Return the top-level imports of these names, and the table that also lists the handwritten imports above them."""
     handwritten, _, _ = (PACKAGE / "__init__.py").read_text(encoding="utf-8").partition("# Generated")
-    found = {name: module for module, name in re.findall(r"^    from (\S+) import (\w+) as", handwritten, re.MULTILINE)}
+    (block,) = [statement for statement in ast.parse(handwritten).body if isinstance(statement, ast.If)]
+    found = {
+        alias.name: str(line.module) for line in block.body if isinstance(line, ast.ImportFrom) for alias in line.names
+    }
     names: dict[str, list[str]] = {}
     for name, module in sorted((found | modules).items()):
         names.setdefault(module.removeprefix("mesh_storage."), []).append(name)
@@ -56,8 +60,10 @@ def format_lazy_exports(modules: dict[str, str]) -> str:
     for module in sorted(names):
         parts = textwrap.wrap(" ".join(names[module]), 110 - len(module), drop_whitespace=False)
         table += f"{module!r}: {' '.join(map(repr, parts))},\n"
-    imports = "".join(f"    from {module} import {name} as {name}\n" for name, module in modules.items())
-    return format_code(f"if TYPE_CHECKING:\n{imports}\n_EXPORTS = {{{table}}}\n")
+    imports = "".join(f"    from {module} import {name}\n" for name, module in modules.items())
+    listed = textwrap.indent(textwrap.fill(" ".join(f'"{name}",' for name in sorted(found | modules)), 116), "    ")
+    code = format_code(f"if TYPE_CHECKING:\n{imports}\n_EXPORTS = {{{table}}}\n")
+    return f"{code}__all__ = [  # noqa: RUF022\n{listed}\n]  # fmt: skip\n"
 
 
 def build_blocks() -> dict[Path, str]:

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 
 import factory
 import pytest
 
 from mesh_storage import Node, Route
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.testing import AggregateFactory, MeshFactory, NodeFactory, RouteFactory
+from mesh_storage.testing import (
+    AggregateFactory,
+    MeshFactory,
+    NodeFactory,
+    NodeStateFactory,
+    RouteFactory,
+    StateEntryFactory,
+)
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
-from tests.unit_of_work.tracking.models import Rack, Site, Unit, create_tables
+from tests.unit_of_work.tracking.models import Rack, Report, Site, Tag, Unit, create_tables
 
 
 class SiteFactory(AggregateFactory):
@@ -127,3 +135,42 @@ def test_parent_that_was_only_built_is_stored_also_from_a_hook(create, mesh_stor
     node = create(MovingFactory.create, mesh=MeshFactory.build(), track_changes=track_changes)
     assert mesh_storage.nodes.get(node.id, load=Node.mesh).mesh.name == "second"
     assert mesh_storage.meshes.count() == 2
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_hook_fills_a_many_to_many_collection(create, mesh_storage, track_changes):
+    class TaggedFactory(FullRackFactory):
+        @factory.post_generation
+        def tags(self, _create, tags):
+            self.tags.extend(tags)
+
+    tags = mesh_storage.repository(Tag).add_many([Tag(id=1), Tag(id=2)])
+    rack = create(TaggedFactory.create, tags=tags, track_changes=track_changes)
+    assert [tag.id for tag in mesh_storage.repository(Rack).get(rack.id, load=Rack.tags).tags] == [1, 2]
+    assert track_changes or len(rack.units) == 2
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_hook_changes_json_in_place(create, mesh_storage, track_changes):
+    class ReportFactory(AggregateFactory):
+        class Meta:
+            model = Report
+
+        @factory.post_generation
+        def approve(self, _create, _extracted):
+            self.data["approved"] = True
+
+    report = create(ReportFactory.create, track_changes=track_changes)
+    assert mesh_storage.repository(Report).get(report.id).data == {"approved": True}
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_runtime_factories_store_given_times(create, mesh_storage, track_changes):
+    past = datetime(2020, 1, 1, tzinfo=UTC)
+    for times in ({"updated_at": past}, {"lost_at": past}, {"updated_at": past, "lost_at": past}):
+        state = create(NodeStateFactory.create, track_changes=track_changes, **times)
+        for found in (state, mesh_storage.node_states.get(state.node_id)):
+            assert {name: getattr(found, name) for name in times} == times
+    expired = create(StateEntryFactory.create, expires_at=past, track_changes=track_changes)
+    assert expired.expires_at == past
+    assert mesh_storage.state.find(expired.key) is None
