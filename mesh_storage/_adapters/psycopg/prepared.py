@@ -79,6 +79,11 @@ class Prepared:
         if self._forced_runs[name] == _UNTIL_CACHED:
             self.planned.add(name)
 
+    def forget_plans(self) -> None:
+        """Use the planner settings again, because DISCARD PLANS has dropped the plans that they produced."""
+        self.planned.clear()
+        self._forced_runs.clear()
+
     def took(self, seconds: float) -> None:
         """Record the duration of an execution. Two consecutive slow executions mark the query plan as bad."""
         is_slow = seconds > _SLOWER * self._fastest + _MARGIN_S

@@ -34,7 +34,7 @@ _AFFECTED_CLASSES: dict[str, Callable[[Any], Collection[type] | None]] = {
     # This listener only clears a cache of query results when a Session expires an object.
     "sqlalchemy_utils.proxy_dict.expire_proxy_dicts": lambda _: (),
     # The library's own listener only concerns objects that a Session reloads.
-    "mesh_storage._mapping.session_path.session_tracker._note_refresh": lambda _: (),
+    "mesh_storage._mapping.session_path.bulk_refresh.note_refresh": lambda _: (),
 }
 """For each listener, a function that returns the classes on whose objects it currently acts, or None if unknown."""
 _DELEGATING_METHODS = {"sqlmodel.orm.session.Session.execute", "sqlmodel.orm.session.Session.query"}

@@ -184,6 +184,14 @@ class WriteStatements:
             return _LOCK_TABLE, table
         return _LOCK_KEYS, {**table, "hashes": sorted({crc32(repr(key).encode()) >> 1 or 1 for key in keys})}
 
+    def lock(self, compared: Sequence[Row]) -> Bound:
+        """Return a statement that only takes the locks of `replace`."""
+        model = self._model
+        keys = (zip(model.keys, key, strict=True) for key in model.identities(compared))
+        return self.replace(
+            [{name: model.values[name].send(part) for name, part in key} for key in keys], model.keys, ()
+        )
+
     def replace(self, rows: Sequence[Sent], by: Names, compared: Sequence[Row]) -> Bound:
         """Return an UPDATE that overwrites the stored rows found by `compare`.
 
@@ -213,6 +221,8 @@ class WriteStatements:
                 key_matches = [
                     self._columns[name] == key for name, key in zip(model.keys, locked[len(names) :], strict=True)
                 ]
+            if not names:
+                return model.query(locking, writes=True, of_arrays=True)
             replaced = self._build_update(dict(zip(names, locked, strict=False)), number).where(*key_matches)
             return self._query(replaced, many=True)
 

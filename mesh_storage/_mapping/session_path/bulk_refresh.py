@@ -63,6 +63,8 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
             refreshed.append(entity)
         for name, value in zip(names, values[len(key) :], strict=False):
             set_committed_value(entity, name, value)
+        if not has_listeners:
+            note_refresh(inspect(entity), None, names)
     if refreshed:
         undeferred = (undefer(mapper.column_attrs[name].class_attribute) for name in names)
         _refresh(session, refreshed, names, select(mapper).where(is_wanted).options(*undeferred))
@@ -82,3 +84,9 @@ def _refresh(session: Session, entities: list[Any], names: tuple[str, ...], quer
             entities = [entity for entity in entities if not inspect(entity).dict.keys() >= {*names}]
         for entity in entities:
             session.refresh(entity, names)
+
+
+def note_refresh(state: InstanceState[Any], _context: object, names: Collection[str] | None) -> None:
+    """Tell `uow.session` that a reload has replaced JSON values, whose in-place changes it looks for."""
+    if (note := getattr(state.session, "note_stored", None)) is not None:
+        note(state.obj(), names)

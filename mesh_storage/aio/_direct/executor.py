@@ -241,7 +241,7 @@ async def _attempt(context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
                 raise
             failure = with_outcome(error, outcome)
             context.note_commit(failure)
-            if failure is error:
+            if failure is error or error is context.transaction.connection.interrupt:
                 raise
             raise failure from error
         return result

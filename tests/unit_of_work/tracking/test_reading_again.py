@@ -125,3 +125,64 @@ def test_relationships_stay_loaded_after_a_failed_savepoint(storage, node):
             tracked.port = 1
             raise Undo
         assert (tracked.port, tracked.mesh.name) == (node.port, "office")
+
+
+@pytest.mark.parametrize("load", [Rack.units, selectinload(Rack.units)], ids=["attribute", "option"])
+def test_load_brings_the_rows_of_another_client_into_the_held_collection(storage, raw, load):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[load, Rack.tags])
+        units = rack.units
+        raw.execute("INSERT INTO units VALUES (8, '', 1)")
+        uow.repository(Rack).get(1, load=[load])
+        units.append(Unit(id=9))
+    assert (list_ids(units), list_ids(rack.tags)) == ([1, 2, 8, 9], [1])
+    assert storage.repository(Unit).count(Unit.rack_id == 1) == 4
+
+
+def test_load_reaches_a_known_object_below_a_new_one(storage, raw):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        raw.execute("DELETE FROM units WHERE id = 1")
+        uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
+        assert list_ids(rack.units) == [2]
+
+
+def test_loop_over_a_collection_may_delete_its_members_and_read_it_again(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        for unit in rack.units:
+            uow.repository(Unit).delete(unit)
+            uow.repository(Rack).get(1, load=[Rack.units])
+    assert rack.units == []
+
+
+def test_collection_stays_readable_if_other_rows_were_moved(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        uow.repository(Unit).update_many(Unit.id == 3, values={"rack_id": Unit.rack_id + 1})
+    assert list_ids(rack.units) == [1, 2]
+
+
+def test_put_many_unloads_only_the_partial_collection(storage):
+    racks = [Rack(id=key, site_id=1, units=[Unit(id=10 + key)]) for key in (1, 9)]
+    partial, complete = storage.repository(Rack).put_many(racks)
+    assert "units" in sa.inspect(partial).unloaded
+    assert list_ids(complete.units) == [19]
+
+
+def test_loop_over_a_collection_may_delete_its_links_with_sql(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(3, load=[Rack.tags])
+        for tag in rack.tags:
+            uow.session.execute(sa.text(f"DELETE FROM rack_tags WHERE tag_id = {tag.id}"))
+            uow.repository(Rack).get(3, load=[Rack.tags])
+    assert rack.tags == []
+
+
+def test_commit_keeps_a_member_that_another_client_has_moved_in(storage, raw):
+    with storage.begin(track_changes=True) as uow:
+        unit = uow.repository(Unit).get(1)
+        raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
+        rack = uow.repository(Rack).get(3, load=[Rack.units])
+        rack.name = "changed"
+    assert (list_ids(rack.units), unit.rack_id) == ([1, 4], 3)

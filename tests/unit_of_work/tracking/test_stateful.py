@@ -1,28 +1,40 @@
 """Apply the same random habits to a plain Session and to the repositories, and compare the databases.
 
 With tracking, they must be equal. Without it, they may differ only after a warning or an error.
+
+These are all the intended differences with tracking. `BySession` and `EventLog` make up for them:
+
+1. A commit does not expire objects, but a repository's read and a cascading delete read the database again.
+2. `add` and `delete` flush at once, and a bulk call flushes first.
+3. An in-place JSON change needs no `flag_modified`, and a query flushes it only if its result may depend on it.
+4. `after_begin` runs before a savepoint instead of at its first statement, and again for a bulk call.
+
+To search for longer, set STATEFUL_EXAMPLES to a number of examples.
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
+import os
 from contextlib import ExitStack, suppress
+from functools import partial
 
 import psycopg
 import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
-from sqlalchemy.orm import Session, selectinload
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from sqlalchemy.orm import selectinload, sessionmaker
+from sqlalchemy.orm.attributes import flag_modified
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorageError, MissingReferenceError, NotFoundError
 from mesh_storage._util import call_sites
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.support.helpers import Undo
-from tests.unit_of_work.tracking.models import SAMPLE, Rack, Site, Tag, Unit, create_tables
+from tests.unit_of_work.tracking.models import SAMPLE, Rack, Report, Site, Tag, Unit, create_tables
 
 WHOLE_SITE = [selectinload(Site.racks).options(selectinload(Rack.units), selectinload(Rack.tags))]
 TABLES = ("sites", "tags", "racks", "units", "rack_tags")
@@ -78,7 +90,26 @@ class BySession(Side):
         self.savepoint = session.begin_nested
         self.flush = session.flush
 
+    def get(self, model, key, *load):
+        self.forget()
+        return self.session.scalar(sa.select(model).filter_by(id=key).options(*map(selectinload, load)))
+
+    def forget(self):
+        self.session.flush()
+        self.session.expire_all()
+
+    def update_many(self, model, criterion, values):
+        self.session.execute(sa.update(model).where(criterion).values(values))
+
+    def delete_many(self, model, criterion):
+        self.session.flush()
+        self.session.execute(sa.delete(model).where(criterion))
+
+    def note_in_place(self, entity, name):
+        flag_modified(entity, name)
+
     def read(self):
+        self.forget()
         self.sites = self.session.scalars(sa.select(Site).options(*WHOLE_SITE).order_by(Site.id)).all()
         self.tags = self.session.scalars(sa.select(Tag).order_by(Tag.id)).all()
 
@@ -87,9 +118,9 @@ class BySession(Side):
         self.session.flush()
 
     def delete(self, site):
-        self.session.flush()
+        self.forget()
         self.session.delete(site)
-        self.session.flush()
+        self.read()
 
 
 class ByRepositories(Side):
@@ -99,6 +130,22 @@ class ByRepositories(Side):
         self.commit = uow.commit
         self.rollback = uow.rollback
         self.savepoint = uow.savepoint
+
+    @property
+    def session(self):
+        return self.uow.session
+
+    def get(self, model, key, *load):
+        return self.uow.repository(model).get(key, load=load)
+
+    def update_many(self, model, criterion, values):
+        self.uow.repository(model).update_many(criterion, values=values)
+
+    def delete_many(self, model, criterion):
+        self.uow.repository(model).delete_many(criterion)
+
+    def note_in_place(self, entity, name):
+        """Do nothing, because the library notices the change."""
 
     def read(self):
         self.sites = self.uow.repository(Site).list(load=WHOLE_SITE)
@@ -136,7 +183,7 @@ class Warnings(logging.Handler):
 
 
 class Habits(RuleBasedStateMachine):
-    def __init__(self, storage, engine, ours, theirs, *, track_changes):
+    def __init__(self, storage, sessions, ours, theirs, *, track_changes):
         super().__init__()
         self.databases = ours, theirs
         for connection in self.databases:
@@ -145,14 +192,21 @@ class Habits(RuleBasedStateMachine):
         self.warnings = Warnings()
         logging.getLogger("mesh_storage").addHandler(self.warnings)
         self.stack.callback(logging.getLogger("mesh_storage").removeHandler, self.warnings)
-        uow = self.stack.enter_context(storage.unit_of_work(track_changes=track_changes))
-        self.ours = (ByRepositories if track_changes else ByUpdates)(uow)
-        self.sides = self.ours, BySession(self.stack.enter_context(Session(engine)))
+        self.storage = storage
+        self.sessions = sessions
+        self.blocks = self.stack.enter_context(ExitStack())
         self.track_changes = track_changes
         self.numbers = itertools.count(10)
         self.has_skipped_update = False
         self.is_excused = False
+        self.open_blocks()
         self.read()
+
+    def open_blocks(self):
+        self.blocks.close()
+        uow = self.blocks.enter_context(self.storage.unit_of_work(track_changes=self.track_changes))
+        self.ours = (ByRepositories if self.track_changes else ByUpdates)(uow)
+        self.sides = self.ours, BySession(self.blocks.enter_context(self.sessions()))
 
     def teardown(self):
         with self.stack:
@@ -335,6 +389,154 @@ class Habits(RuleBasedStateMachine):
         self.sides[1].session.expunge_all()
 
 
+class EventLog:
+    """A session maker that selects a tenant, and records the events of its sessions with the objects that they see."""
+
+    def __init__(self, engine=None):
+        self.sessions = sessionmaker(engine, expire_on_commit=False)
+        self.events = []
+        sa.event.listen(self.sessions, "after_begin", self.select_tenant)
+        for name in ("before_flush", "after_flush", "before_commit", "after_commit", "after_rollback"):
+            sa.event.listen(self.sessions, name, partial(self.record, name))
+
+    def select_tenant(self, _session, _transaction, connection):
+        connection.exec_driver_sql("SET LOCAL app.tenant = 'red'")
+
+    def record(self, name, session, *_):
+        seen = [
+            sorted(
+                (type(entity).__name__, sa.inspect(entity).identity or (entity.id,))
+                for entity in group
+                if not isinstance(entity, Report)
+            )
+            for group in (session.new, session.dirty, session.deleted)
+        ]
+        if any(seen) or "flush" not in name:
+            self.events.append((name, *seen))
+
+
+class SessionHabits(Habits):
+    """Adds the habits that need tracking, and compares the events and the objects too."""
+
+    def __init__(self, storage, logs, ours, theirs):
+        self.logs = logs
+        for connection, log in zip((ours, theirs), logs, strict=True):
+            connection.execute("DELETE FROM reports; INSERT INTO reports VALUES (1, '', '', '{}', '{}')")
+            log.events.clear()
+        super().__init__(storage, logs[1].sessions, ours, theirs, track_changes=True)
+
+    def read(self):
+        for side in self.sides:
+            side.report = side.get(Report, 1)
+        super().read()
+        ours, theirs = (
+            [
+                (entity.id, entity.name, site.id)
+                for model in (Site, Rack, Unit)
+                for entity, site in side.list_objects(model)
+            ]
+            for side in self.sides
+        )
+        assert ours == theirs, "the objects differ"
+
+    @invariant()
+    def events_are_equal(self):
+        ours, theirs = self.logs
+        assert ours.events == theirs.events, "the events differ"
+        for log in self.logs:
+            log.events.clear()
+
+    @invariant()
+    def committed_json_is_equal(self):
+        ours, theirs = (database.execute("SELECT data, readers FROM reports").fetchall() for database in self.databases)
+        assert ours == theirs, "the JSON values differ"
+
+    @rule(
+        first=st.sampled_from(["nothing", "assign", "refresh", "expire", "merge"]),
+        name=st.sampled_from(["data", "readers"]),
+    )
+    def change_in_place(self, first, name):
+        item = str(next(self.numbers))
+        for side in self.sides:
+            report = side.report
+            side.flush()
+            value = getattr(report, name)
+            if first == "assign":
+                setattr(report, name, value.copy())
+            elif first == "merge":
+                side.session.merge(Report(id=1, **{name: value.copy()}))
+            elif first != "nothing":
+                side.session.flush()
+                getattr(side.session, first)(report)
+                side.session.scalars(sa.select(Report)).all()
+            side.flush()
+            if name == "data":
+                report.data.setdefault("items", []).append(item)
+            else:
+                report.readers.append(item)
+            side.note_in_place(report, name)
+
+    @rule(
+        model=st.sampled_from([Site, Rack, Unit]),
+        number=choices,
+        call=st.sampled_from(["refresh", "expire", "merge", "assign"]),
+    )
+    def use_session(self, model, number, call):
+        name = str(next(self.numbers))
+        for side in self.sides:
+            side.flush()
+            entity, _ = side.choose(model, number)
+            if entity is None:
+                continue
+            if call == "assign":
+                entity.name = entity.name
+            else:
+                getattr(side.session, call)(model(id=entity.id, name=name) if call == "merge" else entity)
+        self.read()
+
+    @rule(source=choices, destination=choices, deletes_site=st.booleans())
+    def move_or_delete_in_bulk(self, source, destination, deletes_site):
+        for side in self.sides:
+            former, site = side.choose(Rack, source)
+            rack, _ = side.choose(Rack, destination)
+            if former is not rack:
+                side.update_many(Unit, Unit.rack_id == former.id, {"rack_id": rack.id})
+                if deletes_site:
+                    side.delete(site)
+            elif rack is not None:
+                side.delete_many(Unit, Unit.rack_id == rack.id)
+        self.read()
+
+    @precondition(lambda self: not self.ours.savepoints and self.ours.sites)
+    @rule(number=choices)
+    def let_another_client_write(self, number):
+        self.commit(reads_again=False)
+        key = next(self.numbers)
+        site, _ = self.ours.choose(Site, number)
+        for side, database in zip(self.sides, self.databases, strict=True):
+            database.execute(f"""
+                UPDATE sites SET name = '{key}'; INSERT INTO racks VALUES ({key}, '', {site.id});
+                UPDATE units SET rack_id = {key}, name = '{key}' WHERE id = (SELECT min(id) FROM units);
+                UPDATE reports SET readers = readers || '{{theirs}}'
+            """)
+            side.get(Rack, key, Rack.site).site.name += "!"
+        self.read()
+
+    @precondition(lambda self: not self.ours.savepoints)
+    @rule()
+    def begin_with_a_savepoint_that_fails(self):
+        self.commit(reads_again=False)
+        self.events_are_equal()
+        self.open_blocks()
+        for side, log in zip(self.sides, self.logs, strict=True):
+            log.events.clear()
+            with suppress(Undo), side.savepoint():
+                side.add(Site(id=0))
+                raise Undo
+            assert side.session.scalar(sa.text("SHOW app.tenant")) == "red", "the tenant is lost"
+        self.read()
+
+
 @pytest.fixture(scope="module")
 def other_url(mesh_storage_databases):
     with mesh_storage_databases.fresh() as made:
@@ -343,7 +545,7 @@ def other_url(mesh_storage_databases):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("track_changes", [True, False])
+@pytest.mark.parametrize("mode", ["default", "tracked", "tracked with listeners"])
 @pytest.mark.parametrize(
     ("api", "examples"),
     [
@@ -352,20 +554,27 @@ def other_url(mesh_storage_databases):
         ("asyncio", 30),
     ],
 )
-def test_repositories_match_plain_session_or_report_the_difference(url, other_url, api, examples, track_changes):
+def test_repositories_match_plain_session_or_report_the_difference(url, other_url, api, examples, mode):
     engine = sa.create_engine(sa.make_url(other_url).set(drivername="postgresql+psycopg"))
+    logs = EventLog(), EventLog(engine)
+
+    def create_machine():
+        if mode == "tracked with listeners":
+            return SessionHabits(storage, logs, ours, theirs)
+        return Habits(storage, sessionmaker(engine), ours, theirs, track_changes=mode == "tracked")
+
     with (
         opener(api) as opens,
-        opens(url) as storage,
+        opens(url, session_class=logs[0].sessions if mode == "tracked with listeners" else None) as storage,
         psycopg.connect(url, autocommit=True) as ours,
         psycopg.connect(other_url, autocommit=True) as theirs,
         ExitStack() as stack,
     ):
         stack.callback(engine.dispose)
         run_state_machine_as_test(
-            lambda: Habits(storage, engine, ours, theirs, track_changes=track_changes),
+            create_machine,
             settings=settings(
-                max_examples=examples,
+                max_examples=int(os.environ.get("STATEFUL_EXAMPLES", examples)),
                 stateful_step_count=25,
                 derandomize=True,
                 database=None,
