@@ -135,6 +135,10 @@ def node_states(uow: UnitOfWork) -> None:
     print(uow.node_states.count())
     print(uow.node_states.page(limit=50).items)
     print({state.node_id: state.updated_at for state in uow.node_states.stream()})
+    print(uow.node_states.list(limit=50))
+    reported = uow.node_states.get(node.id)
+    reported.state = {"load": 0.1}
+    uow.node_states.update(reported)
     uow.node_states.delete(node.id)
 
 
@@ -152,6 +156,7 @@ def messages(uow: UnitOfWork) -> None:
     print(uow.messages.count(to_node="gw-2"))
     print(uow.messages.page(to_node="gw-2", newest_first=True, limit=20).items)
     print([message.id for message in uow.messages.stream(from_node="hub")])
+    print(uow.messages.list(to_node="gw-2", limit=20))
     deliveries = uow.messages.claim("gw-2", limit=3, lease=60)
     deliveries = uow.messages.extend(deliveries, lease=120)
     uow.messages.ack(deliveries[0].receipt, receiver="gw-2", result=b"done")
@@ -185,6 +190,9 @@ def state(uow: UnitOfWork) -> None:
     print(uow.state.count("jobs/"))
     print(uow.state.page("jobs/", limit=50).items)
     print({entry.key: entry.value for entry in uow.state.stream("jobs/")})
+    (job,) = uow.state.list("jobs/", limit=1)
+    job.value = b"paused"
+    uow.state.update(job)
     uow.state.delete("jobs/7", if_version=entry.version)
     uow.state.delete_prefix("jobs/")
 
@@ -203,6 +211,9 @@ def runtime_config(uow: UnitOfWork) -> None:
     print(uow.runtime_config.count("gossip."))
     print(uow.runtime_config.page("gossip.", limit=50).items)
     print([entry.key for entry in uow.runtime_config.stream()])
+    (setting,) = uow.runtime_config.list(limit=1)
+    setting.value = 5
+    uow.runtime_config.update(setting)
     uow.runtime_config.delete("gossip.fanout")
     uow.runtime_config.delete_prefix("gossip.")
 
@@ -219,6 +230,11 @@ def routing_table(uow: UnitOfWork) -> None:
     print(uow.routing_table.count())
     print(uow.routing_table.page(limit=50).items)
     print([entry.destination for entry in uow.routing_table.stream()])
+    uow.routing_table.replace_all({"gw-1/gw-3": {"next_hop": "gw-2"}}, prefix="gw-1/")
+    (hop,) = uow.routing_table.list("gw-1/")
+    hop.route = {"next_hop": "gw-4"}
+    uow.routing_table.update(hop)
+    uow.routing_table.delete_prefix("gw-1/")
     uow.routing_table.delete("gw-6")
 
 

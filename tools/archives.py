@@ -19,6 +19,7 @@ RELEASES = {
     "0.3.0": ("3ab972c", "0034"),
     "0.4.0": ("342bead", "0036"),
     "0.5.0": ("e4b8936", "0038"),
+    "0.6.0": ("f8326d7", "0038"),
 }
 """The commit and head revision of each earlier release, oldest first."""
 

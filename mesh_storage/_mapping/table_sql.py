@@ -85,11 +85,24 @@ class KeyValueStatements(TableStatements[M]):
         self.put = Statement(
             f"{insert} VALUES (:key, :value) {self._replacing} RETURNING {self._generated}", value=self._kind
         )
+        self.update = self._build_update(also_replaced)
         self.put_many = self.of_many(f"{self.upsert_many} RETURNING {key}, {self._generated}")
         self.put_rows = InsertTemplate(
             insert, f":key, CAST(:value AS {self._kind})", f"{self._replacing} RETURNING {key}, {self._generated}"
         )
         """The variant of `put_many` for a distributed table."""
+
+    def _build_update(self, also_set: str = "", condition: str = "true") -> Statement:
+        key, value, _ = self.columns.split(", ", 2)
+        return Statement(
+            f"""
+            UPDATE {self.table.name} SET {value} = :value, updated_at = {CLOCK_TIMESTAMP}{also_set}
+            WHERE {key} = :key AND {condition} RETURNING {self._generated}
+            """,
+            plan=Plan.ONE_ROW,
+            value=self._kind,
+            expected_version="bigint",
+        )
 
     def of_many(self, sql: str) -> Statement:
         """Return a statement whose `:key` and `:value` parameters are arrays. JSON values are passed as text."""

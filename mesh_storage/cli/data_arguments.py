@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from datetime import datetime
 from typing import Any
 
 from mesh_storage.cli.file_arguments import add_file_commands
@@ -51,6 +52,10 @@ def add_data_commands(add: AddCommand, parents: list[Parser], files: object) -> 
     _config(group("config", "list, show, change and delete the runtime settings of the mesh"))
     _queue(group("queue", "send, show and cancel messages, and list and redrive dead letters"))
     _tasks(group("tasks", "list the periodic tasks, and delete their schedules"))
+    _state(group("state", "list and show the entries of the shared state"))
+    _prefix(group("routing", "list the routing table")("list", "list the routing entries"))
+    _messages(group("messages", "list and show the stored messages"))
+    _log(group("log", "list the entries of a Raft log, and show the state of each group"))
     add_file_commands(add, files)
 
 
@@ -205,3 +210,45 @@ def _tasks(add: AddCommand) -> None:
     delete = add("delete", "delete the schedule of a task; a task that is still in use starts again as a new one")
     delete.add_argument("name", metavar="NAME", help="name of the task")
     delete.add_argument("-y", "--yes", action="store_true", help=argparse.SUPPRESS)
+
+
+def _prefix(listing: Parser) -> None:
+    listing.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="list only keys that start with it")
+    listing.add_argument("--prefix", dest="prefix_option", metavar="PREFIX", help="same as the argument PREFIX")
+    _limit(listing)
+
+
+def _state(add: AddCommand) -> None:
+    _prefix(add("list", "list the entries that have not expired"))
+    add("show", "show an entry with its whole value").add_argument("key", metavar="KEY", help="key of the entry")
+
+
+def _parse_time(text: str) -> int | datetime:
+    try:
+        return int(text) if text.isdecimal() else datetime.fromisoformat(text).astimezone()
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError("must be a Unix time, or a time such as 2026-01-31T12:00Z") from None
+
+
+def _messages(add: AddCommand) -> None:
+    listing = add("list", "list messages, oldest first")
+    for end in ("to", "from"):
+        text = f"list only messages {end} this address, exactly as it is stored"
+        listing.add_argument(f"--{end}-node", f"--{end}", metavar="ADDRESS", help=text)
+    for bound, meaning in (("since", "from"), ("until", "before")):
+        text = f"list only messages {meaning} this Unix time or ISO 8601 time, which is local unless it has a zone"
+        listing.add_argument(f"--{bound}", type=_parse_time, metavar="TIME", help=text)
+    listing.add_argument("--newest-first", action="store_true", help="begin with the latest message")
+    show = add("show", "show a message with its content and its outcome")
+    show.add_argument("message_id", metavar="MESSAGE_ID", help="id of the message")
+    _limit(listing, show)
+
+
+def _log(add: AddCommand) -> None:
+    listing = add("list", "list the entries of a log")
+    listing.add_argument("--group", default="", metavar="NAME", help="Raft group (default: the unnamed group)")
+    listing.add_argument("--start", type=_positive, default=1, metavar="INDEX", help="first index to list")
+    listing.add_argument("--end", type=_positive, metavar="INDEX", help="last index to list")
+    status = add("status", "show the term, vote, commit index and bounds of each group's log")
+    status.add_argument("--group", metavar="NAME", help="show only this Raft group")
+    _limit(listing, status)

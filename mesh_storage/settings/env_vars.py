@@ -20,6 +20,7 @@ logger = logging.getLogger("mesh_storage")
 Files = Sequence[str | Path] | None
 """The `.env` files to read, or None for the environment."""
 PREFIX = "MESH_STORAGE_"
+_GO_NAMES = {"max_connections": "pool_size", "MAX_CONNECTIONS": "POOL_SIZE"}
 _TEST_PREFIX = "TEST_"
 """The prefix, after `MESH_STORAGE_`, of the variables that configure `mesh_storage.testing`."""
 _KUBERNETES_VARIABLE = re.compile(
@@ -102,7 +103,7 @@ def _warn(names: tuple[str, ...], known: frozenset[str], prefix: str) -> None:
 def _describe_problems(names: Iterable[str], known: Collection[str], prefix: str = "") -> str:
     problems: list[str] = []
     for name in names:
-        close = difflib.get_close_matches(name, known, n=1)
+        close = difflib.get_close_matches(_GO_NAMES.get(name, name), known, n=1)
         suggestion = f"; did you mean '{prefix}{close[0]}'?" if close else ""
         problems.append(f"'{prefix}{name}': no such setting{suggestion}")
     return "; ".join(problems)

@@ -53,6 +53,7 @@ def prepare_arguments(cluster, owner, workers, *, key, is_stored):
         "node_id": node_ids[0],
         "node_ids": node_ids,
         "state": {"load": 2},
+        "entry": owner.node_states.get(node_ids[0]),
         "states": states,
         "message": batch[0],
         "batch": batch,

@@ -66,7 +66,7 @@ def test_recipes_add_a_column_and_a_watched_aggregate(tmp_path):
     insert("_features/nodes/filters.py", indent(next(blocks), "    "), before="    lost: bool")
     revision = add_revision(2)
     insert("models/infrastructure.py", next(blocks), before="")
-    insert("models/aggregates.py", next(blocks).replace("0039", revision), before=")")
+    insert("models/aggregates.py", next(blocks).replace("0040", revision), before=")")
     (tmp_path / "mesh_storage/aio/repositories/notes.py").write_text(next(blocks))
     insert("aio/unit_of_work.py", indent(next(blocks), "    "), before="    changes = ")
     insert("testing/factories.py", "from mesh_storage.models import Note\n" + FACTORY, before="")

@@ -17,10 +17,22 @@ def list_common(name, table, value, keys=lambda rows: rows.keys):
         page_twice(f"{name}.page"),
         Case(f"{name}.page after", lambda repo, rows: repo.page(after=make_cursor(keys(rows)[0]), limit=5), 5),
         Case(f"{name}.stream", lambda repo, _: read_two_batches(repo.stream), 10),
+        Case(f"{name}.list", lambda repo, _: repo.list(limit=5), 5),
+        Case(f"{name}.update", lambda repo, rows: repo.update(repo.get(keys(rows)[0])), 2),
         Case(f"{name}.delete", lambda repo, rows: repo.delete(keys(rows)[0])),
         Case(f"{name}.put", lambda repo, rows: repo.put(keys(rows)[0], value)),
         Case(f"{name}.put_many", lambda repo, rows: repo.put_many(dict.fromkeys(keys(rows), value)), ITEMS),
         Case(f"{name}.put_many new", lambda repo, rows: repo.put_many(dict.fromkeys(rows.new_names(), value)), ITEMS),
+    ]
+
+
+def list_prefixed(name):
+    return [
+        Case(f"{name}.page of a prefix", lambda repo, rows: repo.page(rows.prefix), ITEMS),
+        Case(f"{name}.count of a prefix", lambda repo, rows: repo.count(rows.prefix), ITEMS),
+        Case(f"{name}.stream of a prefix", lambda repo, _: read_two_batches(repo.stream, "key-"), 10),
+        Case(f"{name}.delete_prefix", lambda repo, rows: repo.delete_prefix(rows.prefix), ITEMS),
+        Case(f"{name}.list of a prefix", lambda repo, rows: repo.list(rows.prefix), ITEMS),
     ]
 
 
@@ -30,10 +42,7 @@ def list_expiring(name, value):
 
     return [
         *list_common(name, f"mesh_{name}", value),
-        Case(f"{name}.page of a prefix", lambda repo, rows: repo.page(rows.prefix), ITEMS),
-        Case(f"{name}.count of a prefix", lambda repo, rows: repo.count(rows.prefix), ITEMS),
-        Case(f"{name}.stream of a prefix", lambda repo, _: read_two_batches(repo.stream, "key-"), 10),
-        Case(f"{name}.delete_prefix", lambda repo, rows: repo.delete_prefix(rows.prefix), ITEMS),
+        *list_prefixed(name),
         Case(f"{name}.put if new", lambda repo, _: repo.put("new", value, if_version=0, ttl=DAY)),
         Case(f"{name}.put if", lambda repo, _, old: repo.put(old.key, value, if_version=old.version), setup=load),
         Case(f"{name}.delete if", lambda repo, _, old: repo.delete(old.key, if_version=old.version), setup=load),
@@ -65,6 +74,13 @@ CASES = [
     Case("runtime_config.all", lambda repo, _: repo.all(), linear=("mesh_runtime_config",)),
     Case("runtime_config.all of a prefix", lambda repo, rows: repo.all(rows.prefix), ITEMS),
     *list_common("routing_table", "mesh_routing_table", 2),
+    *list_prefixed("routing_table"),
+    Case("routing_table.all of a prefix", lambda repo, rows: repo.all(rows.prefix), ITEMS),
+    Case(
+        "routing_table.replace_all of a prefix",
+        lambda repo, rows: repo.replace_all({rows.prefix: 1}, prefix=rows.prefix),
+        ITEMS,
+    ),
     Case("routing_table.all", lambda repo, _: repo.all(), linear=("mesh_routing_table",)),
     Case("routing_table.replace_all", replace_routes, 2 * ITEMS, linear=("mesh_routing_table",)),
     *list_common("node_states", "mesh_node_state", {"a": 1}, lambda rows: rows.ids("node")),

@@ -99,6 +99,7 @@ READS = [
     page_twice("messages.page from and to", from_node="api", to_node="fleet"),
     page_twice("messages.page from and to, since", from_node="api", to_node="busy", since=100_000),
     Case("messages.page after", lambda repo, _: repo.page(after=make_cursor(100_000, "msg"), limit=5), 5),
+    Case("messages.list", lambda repo, _: repo.list(to_node="busy", limit=5), 5),
     Case("messages.stream", lambda repo, _: read_two_batches(repo.stream, to_node="busy"), 10),
     Case("messages.count", lambda repo, _: repo.count(), linear=("mesh_messages",)),
     Case("messages.count to", lambda repo, _: repo.count(to_node="rare"), ITEMS),

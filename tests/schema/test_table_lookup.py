@@ -71,6 +71,7 @@ def test_fresh_schema_matches_models_except_for_known_objects(mesh_storage_url: 
         "mesh_consensus_log_stale",
         *table_names.LOG_TABLES,
         "mesh_state_key_c_idx",
+        "mesh_routing_table_destination_c_idx",
         "mesh_runtime_config_key_c_idx",
         "nodes_created_node_id_idx",
         "mesh_deliveries_open_idx",

@@ -54,3 +54,9 @@ def test_health_reports_old_schema_read_only_and_unreachable_database(
     # With a pooler, the client can still connect but gets no server session, so the error may differ.
     with pytest.raises((type(health.error), UnavailableError)), storage.begin(timeout=2.0) as uow:
         uow.state.count()
+
+
+def test_health_is_true_only_if_it_is_ok(mesh_storage, raw):
+    assert mesh_storage.health()
+    raw.execute("DROP TABLE mesh_state")
+    assert not mesh_storage.health()

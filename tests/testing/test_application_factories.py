@@ -174,3 +174,14 @@ def test_runtime_factories_store_given_times(create, mesh_storage, track_changes
     expired = create(StateEntryFactory.create, expires_at=past, track_changes=track_changes)
     assert expired.expires_at == past
     assert mesh_storage.state.find(expired.key) is None
+
+
+def test_hook_changes_a_runtime_value_and_keeps_its_time(create, mesh_storage):
+    class BusyFactory(NodeStateFactory):
+        @factory.post_generation
+        def load(self, _create, _extracted):
+            self.state["load"] = 1
+
+    past = datetime(2020, 1, 1, tzinfo=UTC)
+    stored = mesh_storage.node_states.get(create(BusyFactory.create, updated_at=past, track_changes=False).node_id)
+    assert (stored.state["load"], stored.updated_at) == (1, past)

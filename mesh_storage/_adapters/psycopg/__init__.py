@@ -17,7 +17,12 @@ __all__ += ["error_from_result", "execute", "wait", "wait_async", "wait_poll"]
 def observing_requests(connection: Any, observe: Callable[[], None]) -> Generator[None]:
     """Call a function before each use of a connection. Cursors of any class, and commits, go through its `wait`."""
     original = connection.wait
-    connection.wait = lambda *args, **kwargs: observe() or original(*args, **kwargs)  # pyright: ignore[reportUnknownLambdaType]
+
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        observe()
+        return original(*args, **kwargs)
+
+    connection.wait = observed
     try:
         yield
     finally:

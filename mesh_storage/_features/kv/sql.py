@@ -13,17 +13,36 @@ from mesh_storage.models import ConfigEntry, RoutingEntry, StateEntry
 _LIVE = f"(expires_at IS NULL OR expires_at > {CLOCK_TIMESTAMP})"
 _FOUND = f"key = :key AND {_LIVE}"
 _EXPECTED = f"{_FOUND} AND version = :expected_version"
-_IN_RANGE = f'key COLLATE "C" >= :start AND key COLLATE "C" < :stop AND {_LIVE}'
 # Use `excluded.updated_at` as the current time, because Citus does not accept volatile functions in ON CONFLICT.
 _HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
 
 
-class ExpiringEntries(KeyValueStatements[M]):
+class VersionedEntries(KeyValueStatements[M]):
+    """SQL statements for a key-value table that has row versions, and an index of its keys in code point order."""
+
+    def __init__(self, model: type[M], also_replaced: str = "", is_live: str = "true") -> None:
+        super().__init__(model, also_replaced)
+        table = self.table.name
+        key, value, _ = self.columns.split(", ", 2)
+        self.version = Statement(f"SELECT version FROM {table} WHERE {key} = :key AND {is_live}", plan=Plan.ONE_ROW)
+        self.update = self._build_update(condition=f"{is_live} AND version = coalesce(:expected_version, version)")
+        self.in_range = f'FROM {table} WHERE {key} COLLATE "C" >= :start AND {key} COLLATE "C" < :stop AND {is_live}'
+        in_order = f'{self.in_range} ORDER BY {key} COLLATE "C"'
+        self.page_range = Statement(
+            f"SELECT {self.columns} {in_order} LIMIT :limit", plan=Plan.LISTING, limit="integer"
+        )
+        self.all = Statement(f"SELECT {key}, {value} {in_order}", plan=Plan.LISTING)
+        self.count_range = Statement(f"SELECT count(*) {self.in_range}", plan=Plan.LISTING)
+        self.delete_range = Statement(f"DELETE {self.in_range}", plan=Plan.LISTING)
+        self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
+
+
+class ExpiringEntries(VersionedEntries[M]):
     """SQL statements for a key-value table whose entries can expire. Keys are sorted in code point order."""
 
     def __init__(self, model: type[M]) -> None:
         created_at = f"CASE WHEN {_HAS_EXPIRED} THEN excluded.created_at ELSE entry.created_at END"
-        super().__init__(model, f", created_at = {created_at}, expires_at = excluded.expires_at")
+        super().__init__(model, f", created_at = {created_at}, expires_at = excluded.expires_at", _LIVE)
         table = self.table.name
         columns = self.columns
         returning = f"RETURNING {self._generated}"
@@ -40,16 +59,8 @@ class ExpiringEntries(KeyValueStatements[M]):
         initialize a subquery on each run."""
         self.select_expected = statement(f"SELECT {columns} FROM {table} WHERE {_EXPECTED}")
         self.select_many = Statement(f"SELECT {columns} FROM {table} WHERE key = ANY(:key) AND {_LIVE}", key="text[]")
-        self.version = statement(f"SELECT version FROM {table} WHERE {_FOUND}")
-        self.page = statement(
-            f'SELECT {columns} FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C" LIMIT :limit', Plan.LISTING
-        )
-        self.all = statement(f'SELECT key, value FROM {table} WHERE {_IN_RANGE} ORDER BY key COLLATE "C"', Plan.LISTING)
-        self.count = statement(f"SELECT count(*) FROM {table} WHERE {_IN_RANGE}", Plan.LISTING)
         self.delete = statement(f"DELETE FROM {table} WHERE {_FOUND}")
         self.delete_expected = statement(f"DELETE FROM {table} WHERE {_EXPECTED}")
-        self.delete_range = statement(f"DELETE FROM {table} WHERE {_IN_RANGE}", Plan.LISTING)
-        self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
 
         insert = f"INSERT INTO {table} AS entry (key, value, created_at, updated_at, expires_at)"
         # Citus does not accept subqueries in VALUES.
@@ -87,7 +98,7 @@ class ExpiringEntries(KeyValueStatements[M]):
 
 STATE = ExpiringEntries(StateEntry)
 RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
-ROUTING_TABLE = KeyValueStatements(RoutingEntry)
+ROUTING_TABLE = VersionedEntries(RoutingEntry)
 
 
 def check_ttl(ttl: object) -> timedelta | None:

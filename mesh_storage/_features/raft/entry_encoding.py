@@ -7,11 +7,15 @@ from itertools import pairwise
 from types import NoneType
 from typing import Any, NamedTuple
 
+from sqlalchemy.exc import SQLAlchemyError
+
+from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_of, written
 from mesh_storage._postgres.types import jsonb
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
+from mesh_storage.models.inspection import unlisted
 
 CHECK_TERM = validation.integer_check("LogEntry.term", 0)
 CHECK_INDEX = validation.integer_check("LogEntry.index", 1)
@@ -109,17 +113,29 @@ def _columns(entries: list[Any]) -> Iterable[list[Any]]:
 
 def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
     if isinstance(entry, LogEntry):
-        # Read `__dict__` directly, which is five times as fast as SQLAlchemy's attribute access. This is safe because
-        # no attribute needs lazy loading.
+        # Read `__dict__` directly, which is five times as fast as SQLAlchemy's attribute access.
         attributes = vars(entry)
         value = attributes.get("entry")
-        return attributes.get("term"), attributes.get("index"), attributes.get("data") if value is None else value
+        return attributes.get("term"), attributes.get("index"), _load_payload(entry) if value is None else value
     if isinstance(entry, (tuple, list)) and len(entry) == 3:  # noqa: PLR2004 - term, index, entry (JSON gives lists)
         term, index, value = entry
         return term, index, value
     raise InvalidInputError(
         f"each entry must be a LogEntry or (term, index, entry), not {_form(entry)}", field="entries"
     )
+
+
+def _load_payload(entry: LogEntry) -> bytes | None:
+    """Return the bytes of a binary entry, which a model repository hides and a Session defers."""
+    if STATE not in vars(entry):
+        return vars(entry).get("data", getattr(entry, unlisted("data"), None))
+    try:
+        return entry.data
+    except SQLAlchemyError as error:
+        raise InvalidInputError(
+            f"{entry!r} may be binary, but has no loaded data; read it with consensus_log or undefer(LogEntry.data)",
+            field="entries",
+        ) from error
 
 
 def _form(entry: Any) -> str:

@@ -5,20 +5,41 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from mesh_storage._features.call_modes import autocommits, idempotent, reads
+from mesh_storage._features.kv.prefix_range import key_range
 from mesh_storage._features.kv.sql import ROUTING_TABLE
+from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_by_key
-from mesh_storage._postgres.statement import Statement
-from mesh_storage.aio.repositories._runtime.kv_base import AsyncEntryRepository
+from mesh_storage._postgres.statement import Plan, Statement
+from mesh_storage.aio.repositories._runtime.base import AsyncPaginator
+from mesh_storage.aio.repositories._runtime.kv_versioned import AsyncVersionedRepository
+from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON, RoutingEntry
 
 # A single statement sees a consistent snapshot of the table.
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
 # This lock serializes concurrent replacements, which would otherwise interleave. It does not block readers.
 _LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
+# Two prefixes overlap if one begins the other, so a replacement locks its own, and shares the locks of shorter ones.
+# Its DELETE also conflicts with `_LOCK`. A transaction gets at most 1,000 such locks, because more of them
+# could exhaust the server's lock table.
+_LOCK_PREFIX = Statement(
+    """
+    SELECT CASE WHEN size = length(:prefix) THEN pg_advisory_xact_lock(id) ELSE pg_advisory_xact_lock_shared(id) END
+    FROM generate_series(1, length(:prefix)) AS size,
+        hashtextextended(left(:prefix, size), 'mesh_routing_table'::regclass::oid::bigint) AS id
+    WHERE 1000 >= (SELECT set_config('mesh_storage.prefix_locks', (
+        concat(0, current_setting('mesh_storage.prefix_locks', true))::integer + length(:prefix)
+    )::text, true)::integer)
+    """,
+    prefix="text",
+)
 # The planner expects few elements in the array, so it always puts them in a hash table. The parameter must not be named
 # `:key`, because the library's session would mistake it for the primary keys of the deleted rows.
 _DELETE_OTHERS = Statement(
     "DELETE FROM mesh_routing_table WHERE destination NOT IN (SELECT unnest(:kept))", kept="text[]"
+)
+_DELETE_OTHERS_IN_RANGE = Statement(
+    f"DELETE {ROUTING_TABLE.in_range} AND destination NOT IN (SELECT unnest(:kept))", plan=Plan.LISTING, kept="text[]"
 )
 # Routes are compared as text, because 1 and 1.0 are equal in jsonb.
 _PUT_CHANGED = ROUTING_TABLE.of_many(
@@ -26,7 +47,7 @@ _PUT_CHANGED = ROUTING_TABLE.of_many(
 )
 
 
-class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
+class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     """The repository of the routing table."""
 
     _statements = ROUTING_TABLE
@@ -44,19 +65,40 @@ class AsyncRoutingTableRepository(AsyncEntryRepository[RoutingEntry]):
         return await self._put_many(routes)
 
     @reads
-    async def all(self) -> dict[str, JSON]:
-        """Return the whole table as a dict of routes by destination, in destination order."""
-        return values_by_key(await self._transaction.fetch_all(_ALL))
+    async def all(self, prefix: str = "") -> dict[str, JSON]:
+        """Return a dict of the routes whose destination starts with `prefix`, in destination order."""
+        return values_by_key(await self._transaction.fetch_all(_ALL)) if prefix == "" else await self._all(prefix)
 
     @idempotent
-    async def replace_all(self, routes: Mapping[str, JSON]) -> None:
-        """Replace the contents of the table atomically. Readers see either the old or the new contents.
+    async def replace_all(self, routes: Mapping[str, JSON], *, prefix: str = "") -> None:
+        """Atomically replace the routes whose destination starts with `prefix`, or by default the whole table.
 
-        Unchanged routes are not rewritten. Other writers of the table wait until this unit of work ends.
+        Readers see either the old or the new routes. Unchanged routes are not rewritten. Without a prefix, other
+        writers of the table wait until this unit of work ends. With one, only replacements of overlapping prefixes do.
+
+        Raises:
+            InvalidInputError: A destination does not start with `prefix`.
         """
+        transaction = self._transaction
+        bounds = key_range(validation.text("prefix", prefix, 255, empty=True))
         arrays, _ = self._arrays(routes)
-        self._transaction.require_no_snapshot()
-        await self._transaction.execute(_LOCK)
-        await self._transaction.execute(_DELETE_OTHERS, {"kept": arrays["key"]})
+        if prefix and (outside := [key for key in arrays["key"] if not key.startswith(prefix)]):
+            message = f"the destination {outside[0]!r} does not start with {prefix!r}; include the prefix in each key"
+            raise InvalidInputError(message, field="routes")
+        transaction.require_no_snapshot()
+        # A query for locks would take the snapshot before it waits, whereas LOCK TABLE takes none.
+        if (
+            not prefix
+            or transaction.options.has_snapshot
+            or not await transaction.execute(_LOCK_PREFIX, {"prefix": prefix})
+        ):
+            await transaction.execute(_LOCK)
+        await transaction.execute(
+            _DELETE_OTHERS_IN_RANGE if prefix else _DELETE_OTHERS, {"kept": arrays["key"], **bounds}
+        )
         if routes:
-            await self._transaction.execute(_PUT_CHANGED, arrays)
+            await transaction.execute(_PUT_CHANGED, arrays)
+
+    def _by_prefix(self, prefix: str) -> AsyncPaginator[RoutingEntry]:
+        """List the whole table in the database's collation, to which the cursors of earlier releases refer."""
+        return self._by_key() if prefix == "" else super()._by_prefix(prefix)

@@ -145,7 +145,7 @@ class RetryGuard:
 def _try_statement(connection: sqlalchemy.Connection, statement: str) -> bool:
     """Return whether a statement succeeds, with a row if it is a query. The next one reports a lost connection."""
     try:
-        cursor = connection.connection.cursor()
+        cursor: Any = connection.connection.cursor()
         cursor.execute(statement)
         return cursor.description is None or bool(cursor.fetchall())
     except psycopg.Error:

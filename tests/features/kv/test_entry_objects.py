@@ -1,0 +1,123 @@
+"""The runtime repositories list and update objects as the model repositories do, and report lost edits."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from mesh_storage import ConflictError, InvalidInputError, Message, Node, NotFoundError
+from mesh_storage._util import call_sites
+from tests.support import both_apis
+
+storage = both_apis.storage
+
+ENTRIES = [
+    ("state", "value", b"old", b"new"),
+    ("runtime_config", "value", 1, None),
+    ("routing_table", "route", "a", ["b"]),
+    ("node_states", "state", {}, {"load": 1}),
+]
+each_repository = pytest.mark.parametrize(
+    ("name", "attribute", "old", "new"), ENTRIES, ids=[name for name, *_ in ENTRIES]
+)
+
+
+@pytest.fixture
+def events(caplog, monkeypatch):
+    monkeypatch.setattr(call_sites, "_reported", Counter())
+    return lambda: [record.event for record in caplog.records if record.event != "slow_unit_of_work"]
+
+
+@each_repository
+def test_list_returns_objects_in_key_order_within_its_limit(storage, name, attribute, old, new):
+    repository = getattr(storage, name)
+    repository.put_many({"b": new, "a": old, "c": old})
+    assert [getattr(entry, attribute) for entry in repository.list()] == [old, new, old]
+    assert [getattr(entry, attribute) for entry in repository.list(limit=1, offset=1)] == [new]
+    assert repository.list(limit=0) == []
+    with pytest.raises(InvalidInputError, match="limit"):
+        repository.list(limit=-1)
+
+
+def test_messages_list_takes_the_filters_of_stream(storage):
+    storage.messages.store_many(
+        Message(id=str(n), from_node="a", to_node="bc"[n % 2], content=b"", timestamp=n) for n in range(6)
+    )
+    assert [message.id for message in storage.messages.list(to_node="b", newest_first=True, limit=2)] == ["4", "2"]
+    assert [message.id for message in storage.messages.list(Message.id != "4", since=3)] == ["3", "5"]
+
+
+@each_repository
+def test_update_writes_the_value_unless_the_row_has_changed(storage, events, name, attribute, old, new):
+    repository = getattr(storage, name)
+    outdated = repository.put("key", old)
+    with storage.begin() as uow:
+        entry = getattr(uow, name).get("key")
+        setattr(entry, attribute, new)
+        getattr(uow, name).update(entry)
+        uow.rollback()
+        getattr(uow, name).update(entry)
+    assert repository.update(entry).updated_at == repository.get("key").updated_at > outdated.updated_at
+    assert getattr(repository.get("key"), attribute) == new
+    if name != "node_states":
+        with pytest.raises(ConflictError):
+            repository.update(outdated)
+    repository.delete("key")
+    with pytest.raises(NotFoundError):
+        repository.update(entry)
+    assert events() == []
+
+
+def test_update_keeps_the_expiry_and_does_not_revive_an_entry(storage, raw):
+    entry = storage.state.put("key", b"", ttl=60)
+    extended = storage.state.touch("key", ttl=600, if_version=entry.version)
+    assert storage.state.update(entry).expires_at == extended.expires_at
+    raw.execute("UPDATE mesh_state SET expires_at = now()")
+    with pytest.raises(NotFoundError):
+        storage.state.update(entry)
+
+
+def test_update_of_a_node_state_is_a_heartbeat(storage):
+    node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    storage.node_states.put(node.id, {})
+    (lost,) = storage.node_states.mark_lost(0)
+    assert storage.node_states.update(lost).lost_at is storage.node_states.get(node.id).lost_at is None
+
+
+@each_repository
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_commit_reports_only_an_edit_that_is_not_stored(storage, events, track_changes, name, attribute, old, new):
+    for key in ("key", "copy"):
+        with storage.begin(track_changes=track_changes) as uow:
+            entry = getattr(uow, name).put("key", old)
+            setattr(entry, attribute, new)
+            getattr(uow, name).put(key, getattr(entry, attribute))
+    assert events() == []
+    with storage.begin(track_changes=track_changes) as uow:
+        getattr(uow, name).put("key", old)
+        setattr(getattr(uow, name).get("key"), attribute, new)
+    assert events() == ["unsaved_changes"]
+    assert getattr(getattr(storage, name).get("key"), attribute) == old
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda messages, message: messages.send(message, receivers=["b"]),
+        lambda messages, message: messages.send_many([message]),
+    ],
+    ids=["send", "send_many"],
+)
+def test_only_a_claimed_message_that_keeps_its_id_is_reported(storage, events, send):
+    original = Message(id="1", from_node="a", to_node="b", content=b"")
+    for _ in range(2):
+        send(storage.messages, original)
+    (delivery,) = storage.messages.claim("b")
+    delivery.message.id = "2"
+    for _ in range(2):
+        send(storage.messages, delivery.message)
+    assert events() == []
+    (delivery,) = storage.messages.claim("b")
+    send(storage.messages, delivery.message)
+    assert events() == ["not_forwarded"]
