@@ -30,6 +30,7 @@ IS_BLOCKING = "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = A
 def example(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     for variable, value in QUIET.items():
         monkeypatch.setenv(variable, value)
+    monkeypatch.setenv("PYTHONFAULTHANDLER", "1")
     monkeypatch.syspath_prepend(str(EXAMPLES))
     yield importlib.import_module("mesh_engine")
     del sys.modules["mesh_engine"]
@@ -46,6 +47,13 @@ def server(programs: Path) -> Iterator[PostgresServer]:
 
 def send(storage: MeshStorage, packets: list[Any]) -> None:
     storage.messages.send_many([packet.to_message("client") for packet in packets])
+
+
+def wait_for_exit(process: subprocess.Popen[bytes]) -> int:
+    """Return a node's exit status. If it hangs, abort it, so that it prints the stacks of its threads."""
+    if not eventually(lambda: process.poll() is not None, 30):
+        process.send_signal(signal.SIGABRT)
+    return process.wait()
 
 
 @contextmanager
@@ -133,7 +141,7 @@ def test_mesh_engine_delivers_exactly_once_despite_crashes(example: Any, server:
         for process in processes.values():
             assert process.poll() is None
             process.terminate()
-        assert [process.wait(60) for process in processes.values()] == [0] * 5
+        assert [wait_for_exit(process) for process in processes.values()] == [0] * 5
 
         arrivals = Counter((packet.id, packet.path[-1], packet.text) for packet in example.read_inboxes(storage))
         assert arrivals == Counter((packet.id, packet.destination, packet.text) for packet in packets + probes)
