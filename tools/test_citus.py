@@ -32,7 +32,7 @@ TESTS = {
     ),
 }
 # The asyncio variants of the repository tests send the same SQL as the sync variants.
-VARIANTS = ("-k", "real_cluster or not (slow or asyncio)")
+VARIANTS = ("-k", "real_cluster or not (heavy or asyncio)")
 
 
 def select_cluster() -> dict[str, str]:

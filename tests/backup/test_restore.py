@@ -47,7 +47,7 @@ def test_interrupted_restore_leaves_database_unchanged(server: Server, bare: Ser
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("restore")
+@pytest.mark.guarantee(name="restore")
 def test_killed_restore_leaves_database_unchanged(server: Server, mesh_storage_url: str, saved: Saved) -> None:
     before = contents(server)
     script = """
@@ -118,7 +118,7 @@ ADOPTED = """
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("restore")
+@pytest.mark.guarantee(name="restore")
 def test_database_adopted_from_legacy_service_survives_backup_and_restore(
     server: Server, bare: Server, tmp_path: Path
 ) -> None:

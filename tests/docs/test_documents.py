@@ -179,7 +179,7 @@ print(ask("/nodes").status_code)
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESH_STORAGE_URL", raising=False)
     deploy, *steps, monitor, web = [block for block in RUNNABLE if block.document == "guide.md"]
@@ -198,7 +198,7 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 @pytest.mark.skipif(not shutil.which("curl"), reason="the example needs curl")
 def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None:
     service, start, device, calls, _ = [block for block in RUNNABLE if block.document == "long-polling.md"]
@@ -226,7 +226,7 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 @pytest.mark.parametrize("block", [each for each in running("console") if not MEASURES.match(each.text)], ids=str)
 def test_documented_shell_commands_succeed(block: Block, mesh_storage_url: str, tmp_path: Path) -> None:
     if "\njq " in block.text and not shutil.which("jq"):

@@ -36,7 +36,7 @@ with MeshStorage.open("memory:") as storage, MeshStorage.open("memory:") as rest
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_recipes_add_a_column_and_a_watched_aggregate(tmp_path):
     for name in ("mesh_storage", "alembic", "tools", "docs", "examples"):
         shutil.copytree(ROOT / name, tmp_path / name)

@@ -30,7 +30,7 @@ def service(relay, tmp_path):
         yield service
 
 
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_service_checks_tokens_and_answers_503_during_an_outage(service, relay):
     _, client = service
     _, revoked = enroll(client, "gw-1")
@@ -81,7 +81,7 @@ def test_signal_ends_a_waiting_poll_with_an_empty_response(command, number, tmp_
             process.wait(20)
 
 
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_gunicorn_replaces_a_used_up_worker_despite_a_waiting_poll(tmp_path, mesh_storage_url, raw):
     save_programs(tmp_path)
     (command,) = [command.replace("100000", "2") for command in COMMANDS if "--max-requests" in command]

@@ -100,7 +100,7 @@ def test_mesh_engine_prints_the_documented_output_and_no_warning() -> None:
 
 @pytest.mark.heavy
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("count", [pytest.param(200, marks=pytest.mark.guarantee("mesh engine")), 10_000])
+@pytest.mark.parametrize("count", [pytest.param(200, marks=pytest.mark.guarantee(name="mesh engine")), 10_000])
 def test_mesh_engine_delivers_exactly_once_despite_crashes(example: Any, server: PostgresServer, count: int) -> None:
     pairs = islice(cycle(permutations(example.NAMES, 2)), count)
     packets = [

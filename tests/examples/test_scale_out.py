@@ -14,12 +14,12 @@ pytestmark = pytest.mark.heavy
 FIRST, *_, LOOPS = [block for block in RUNNABLE if block.document == "scale-out.md"]
 
 
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_first_example_prints_the_documented_partition():
     assert run("python", "-c", FIRST.text) == (0, FIRST.output)
 
 
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_enrollment_names_the_partition_and_the_token_is_then_cached(tmp_path, mesh_storage_url, raw):
     save_programs(tmp_path, {"CACHE_S = 60": "CACHE_S = 600"})
     with serving("uvicorn partitioned:app", tmp_path, mesh_storage_url) as (_, client):
@@ -53,7 +53,7 @@ def test_cached_token_stops_working(tmp_path, mesh_storage_url, raw, revocation,
         assert eventually(lambda: client.post(f"{path}/state", json={}, headers=headers).status_code == status)
 
 
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_loops_cover_every_database_and_continue_after_a_failure(tmp_path):
     status, said = run("bash", "-euc", LOOPS.text, cwd=tmp_path)
     assert status == 0, said

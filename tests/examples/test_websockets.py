@@ -61,7 +61,7 @@ def send_command(client, path, text="reboot"):
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("manual")
+@pytest.mark.guarantee(name="manual")
 def test_walkthrough_prints_the_documented_output(start, tmp_path):
     _, client = start()
     first, *_, calls, _ = [block for block in BLOCKS if block.document == "websockets.md"]

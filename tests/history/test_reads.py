@@ -29,7 +29,7 @@ pytestmark = pytest.mark.one_server  # In a distributed database, the workers re
 
 WORST = ("one_row_left", "empty_with_pages")
 RUNS = [
-    pytest.param("one_row_left", "plain", marks=pytest.mark.guarantee("stale statistics")),
+    pytest.param("one_row_left", "plain", marks=pytest.mark.guarantee(name="stale statistics")),
     *((history, "plain") for history in HISTORIES if history != "one_row_left"),
     *((history, variant) for history in WORST for variant in ("tenants", "pgbouncer", "session", "generic")),
     ("accurate", "generic"),

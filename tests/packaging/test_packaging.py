@@ -90,7 +90,7 @@ def test_sdist_includes_files_needed_to_run_tests(installed: Installed) -> None:
     assert {"LICENSE", "Makefile", "alembic.ini", "tests/packaging/test_packaging.py"} <= names
 
 
-@pytest.mark.guarantee("wheel")
+@pytest.mark.guarantee(name="wheel")
 def test_wheel_contains_only_library_migrations_and_license(installed: Installed) -> None:
     names = zipfile.ZipFile(installed.wheel).namelist()
     migrations = {f"mesh_storage/alembic/versions/{path.name}" for path in (ROOT / "alembic/versions").glob("*.py")}
@@ -107,7 +107,7 @@ def test_wheel_contains_only_library_migrations_and_license(installed: Installed
     assert not [name for name in names if "__pycache__" in name or name.endswith(".pyc")]
 
 
-@pytest.mark.guarantee("wheel")
+@pytest.mark.guarantee(name="wheel")
 def test_installed_package_deploys_and_uses_schema_from_python(installed: Installed, url: str) -> None:
     program = """
 from mesh_storage import MeshStorage, Message, schema
@@ -173,7 +173,7 @@ def with_tables(
     return application
 
 
-@pytest.mark.guarantee("wheel")
+@pytest.mark.guarantee(name="wheel")
 def test_two_line_alembic_ini_deploys_library_schema(without_tables: Installed, url: str) -> None:
     without_tables.alembic("upgrade", "head", url=url)
     assert_opens(without_tables, url)

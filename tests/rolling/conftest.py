@@ -50,7 +50,7 @@ class Release:
 
 
 @pytest.fixture(
-    scope="session", params=[*OLDER, pytest.param(PREVIOUS, marks=pytest.mark.guarantee("previous release"))]
+    scope="session", params=[*OLDER, pytest.param(PREVIOUS, marks=pytest.mark.guarantee(name="previous release"))]
 )
 def version(request: pytest.FixtureRequest) -> str:
     """Return the version of each earlier release in turn."""

@@ -152,7 +152,7 @@ def run_commands(directory, url, template, models, *, is_plain):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize(
-    ("template", "models"), [pytest.param(*MAIN_CASE, marks=pytest.mark.guarantee("migrations")), *OTHER_CASES]
+    ("template", "models"), [pytest.param(*MAIN_CASE, marks=pytest.mark.guarantee(name="migrations")), *OTHER_CASES]
 )
 def test_run_migrations_works_like_the_plain_environment(mesh_storage_databases, tmp_path, template, models):
     with mesh_storage_databases.fresh() as plain_url, mesh_storage_databases.fresh() as url:

@@ -146,7 +146,7 @@ def run_until(url: str, statement: int, when: str, seen: Any) -> None:
     [
         ("before", 1, EVERY),
         ("after", 7, EVERY),
-        pytest.param("after", 100, 250, marks=pytest.mark.guarantee("killed migration")),
+        pytest.param("after", 100, 250, marks=pytest.mark.guarantee(name="killed migration")),
     ],
 )
 @needs_posix("fork and SIGKILL")
@@ -183,7 +183,7 @@ def test_upgrade_completes_after_previous_attempt_was_killed_at_any_statement(
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("killed migration")
+@pytest.mark.guarantee(name="killed migration")
 def test_upgrade_rebuilds_invalid_index_left_by_killed_migration(legacy_url: str) -> None:
     before = legacy.rows(legacy_url)
     schema.upgrade(legacy_url, "0006")

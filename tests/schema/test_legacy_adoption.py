@@ -28,7 +28,7 @@ STALE = "SELECT term, index, entry FROM mesh_consensus_log_stale ORDER BY index,
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("adoption")
+@pytest.mark.guarantee(name="adoption")
 def test_legacy_data_survives_upgrade_to_head_and_downgrade_to_base(legacy_url: str) -> None:
     before, files = (legacy.rows(legacy_url), legacy.others(legacy_url)), rows(legacy_url, FILES)
     structure = legacy.structure(legacy_url)
@@ -79,7 +79,7 @@ def test_adopted_database_has_same_indexes_and_constraints_as_fresh_database(
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("adoption")
+@pytest.mark.guarantee(name="adoption")
 def test_legacy_go_statements_work_at_every_revision(legacy_url: str) -> None:
     with psycopg.connect(legacy_url, autocommit=True) as connection:
         for number, revision in enumerate(schema.revisions()):
@@ -90,7 +90,7 @@ def test_legacy_go_statements_work_at_every_revision(legacy_url: str) -> None:
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("adoption")
+@pytest.mark.guarantee(name="adoption")
 def test_upgrade_treats_naive_legacy_timestamps_as_utc(legacy_url: str) -> None:
     preset(legacy_url, "timezone", "Asia/Tokyo")
     schema.upgrade(f"{legacy_url}&options=-c%20timezone%3DAmerica/New_York")
@@ -100,7 +100,7 @@ def test_upgrade_treats_naive_legacy_timestamps_as_utc(legacy_url: str) -> None:
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("adoption")
+@pytest.mark.guarantee(name="adoption")
 def test_repositories_work_on_adopted_legacy_database(legacy_url: str) -> None:
     schema.upgrade(legacy_url)
     with MeshStorage.open(legacy_url) as storage:

@@ -24,7 +24,7 @@ from tests.support.schema_helpers import as_user, check, downgrade, execute, row
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("migrations")
+@pytest.mark.guarantee(name="migrations")
 def test_alembic_commands_need_only_database_url(url: str) -> None:
     run_alembic(url, "upgrade", "head")
     assert "No new upgrade operations" in run_alembic(url, "check")
@@ -35,7 +35,7 @@ def test_alembic_commands_need_only_database_url(url: str) -> None:
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("migrations")
+@pytest.mark.guarantee(name="migrations")
 def test_offline_sql_script_creates_same_schema_as_online_upgrade(url: str, mesh_storage_url: str) -> None:
     script = run_alembic(url, "upgrade", "head", "--sql")
     with psycopg.connect(url, autocommit=True) as connection:

@@ -149,9 +149,10 @@ class AsyncCachedRuntimeConfig(AsyncCachedRepository[ConfigEntry]):
 class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
     """Cached read access to the routing table."""
 
-    async def all(self) -> dict[str, JSON]:
-        """Return the whole table as a dict of routes by destination, in destination order."""
-        return {entry.destination: entry.route for entry in await self._read("all")}
+    async def all(self, prefix: str = "") -> dict[str, JSON]:
+        """Return a dict of the routes whose destination starts with `prefix`, in destination order."""
+        key_range(prefix)
+        return {entry.destination: entry.route for entry in await self._read("all", prefix)}
 
 
 class AsyncCached:

@@ -19,9 +19,10 @@ from mesh_storage.models import JSON, RoutingEntry
 _ALL = Statement("SELECT destination, route FROM mesh_routing_table ORDER BY destination")
 # This lock serializes concurrent replacements, which would otherwise interleave. It does not block readers.
 _LOCK = Statement("LOCK TABLE mesh_routing_table IN SHARE ROW EXCLUSIVE MODE")
+# This conflicts with `_LOCK`. It precedes the locks of a prefix, which the holder of `_LOCK` may still need.
+_LOCK_AS_WRITER = Statement("LOCK TABLE mesh_routing_table IN ROW EXCLUSIVE MODE")
 # Two prefixes overlap if one begins the other, so a replacement locks its own, and shares the locks of shorter ones.
-# Its DELETE also conflicts with `_LOCK`. A transaction gets at most 1,000 such locks, because more of them
-# could exhaust the server's lock table.
+# A transaction gets at most 1,000 such locks, because more of them could exhaust the server's lock table.
 _LOCK_PREFIX = Statement(
     """
     SELECT CASE WHEN size = length(:prefix) THEN pg_advisory_xact_lock(id) ELSE pg_advisory_xact_lock_shared(id) END
@@ -86,18 +87,30 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
             message = f"the destination {outside[0]!r} does not start with {prefix!r}; include the prefix in each key"
             raise InvalidInputError(message, field="routes")
         transaction.require_no_snapshot()
-        # A query for locks would take the snapshot before it waits, whereas LOCK TABLE takes none.
-        if (
-            not prefix
-            or transaction.options.has_snapshot
-            or not await transaction.execute(_LOCK_PREFIX, {"prefix": prefix})
-        ):
-            await transaction.execute(_LOCK)
+        self._note_copied(routes.values())
+        await self._lock(prefix)
         await transaction.execute(
             _DELETE_OTHERS_IN_RANGE if prefix else _DELETE_OTHERS, {"kept": arrays["key"], **bounds}
         )
         if routes:
             await transaction.execute(_PUT_CHANGED, arrays)
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Delete the routes whose destination starts with `prefix`, and return how many were deleted.
+
+        This call takes the same locks as `replace_all`.
+        """
+        await self._lock(validation.text("prefix", prefix, 255, empty=True))
+        return await super().delete_prefix(prefix)
+
+    async def _lock(self, prefix: str) -> None:
+        transaction = self._transaction
+        # A query for locks would take the snapshot before it waits, whereas LOCK TABLE takes none.
+        if prefix and not transaction.options.has_snapshot:
+            await transaction.execute(_LOCK_AS_WRITER)
+            if await transaction.execute(_LOCK_PREFIX, {"prefix": prefix}):
+                return
+        await transaction.execute(_LOCK)
 
     def _by_prefix(self, prefix: str) -> AsyncPaginator[RoutingEntry]:
         """List the whole table in the database's collation, to which the cursors of earlier releases refer."""

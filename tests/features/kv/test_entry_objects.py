@@ -121,3 +121,47 @@ def test_only_a_claimed_message_that_keeps_its_id_is_reported(storage, events, s
     (delivery,) = storage.messages.claim("b")
     send(storage.messages, delivery.message)
     assert events() == ["not_forwarded"]
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_commit_reports_only_an_in_place_edit_that_is_not_stored(storage, events, track_changes):
+    def edit(store):
+        with storage.begin(track_changes=track_changes) as uow:
+            entry = uow.runtime_config.get("key")
+            entry.value["count"] += 1
+            store(uow, entry)
+        return events()
+
+    storage.runtime_config.put("key", {"count": 0})
+    assert edit(lambda uow, entry: uow.runtime_config.update(entry)) == []
+    assert edit(lambda uow, entry: uow.runtime_config.put("key", entry.value)) == []
+    assert edit(lambda uow, entry: uow.routing_table.put("other", entry.value)) == []
+    assert edit(lambda uow, entry: uow.routing_table.replace_all({"other": entry.value})) == []
+    assert edit(lambda *_: None) == ["unsaved_changes"]
+    assert storage.runtime_config.get("key").value == {"count": 2}
+
+
+def test_message_can_supply_the_content_of_a_new_one(storage, events):
+    storage.messages.store(Message(id="1", from_node="a", to_node="b", content=b"a"))
+    with storage.begin() as uow:
+        message = uow.messages.get("1")
+        message.content += b"b"
+        uow.messages.send(Message(id="2", from_node="b", to_node="c", content=message.content))
+    assert events() == []
+
+
+def test_many_runtime_objects_do_not_hide_the_edit_of_a_node(storage, events):
+    node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    with storage.begin() as uow:
+        uow.state.put_many(dict.fromkeys(map(str, range(1001)), b""))
+        uow.state.list()
+        uow.nodes.get(node.id).port = 1
+    assert events() == ["unsaved_changes"]
+
+
+def test_update_refuses_a_changed_key(storage):
+    storage.node_states.put_many({"a": 1, "b": 2})
+    entry = storage.node_states.get("a")
+    entry.node_id = "b"
+    with pytest.raises(InvalidInputError, match="node_id was changed"):
+        storage.node_states.update(entry)

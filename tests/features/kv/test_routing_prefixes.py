@@ -66,3 +66,13 @@ def test_transaction_with_many_prefixes_does_not_exhaust_the_lock_table(storage)
         for prefix in (f"{number:-<250}/" for number in range(200)):
             uow.routing_table.replace_all({prefix: 1}, prefix=prefix)
     assert storage.routing_table.count() == 200
+
+
+@pytest.mark.parametrize("first", ["", "a/"])
+def test_deletion_waits_for_all_replacements_of_a_transaction(storage, raw, first):
+    with ThreadPoolExecutor(1) as threads, storage.begin() as uow:
+        uow.routing_table.replace_all({"a/1": 1}, prefix=first)
+        deleted = threads.submit(storage.routing_table.delete_prefix, "a/")
+        assert eventually(lambda: deleted.done() or bool(raw.execute(WAITING).fetchall()))
+        uow.routing_table.replace_all({"a/1": 1, "a/2": 2}, prefix="a/")
+    assert deleted.result() == 2

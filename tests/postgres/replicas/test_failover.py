@@ -49,7 +49,7 @@ def test_promoted_standby_is_no_longer_used_for_replica_reads(own_servers: Repli
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("failover")
+@pytest.mark.guarantee(name="failover")
 def test_replica_reads_follow_new_primary_after_failover(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     url = own_servers.url(old, new, other, target_session_attrs="read-write")
@@ -139,7 +139,7 @@ def test_demoted_primary_rejects_read_position_from_new_primary(own_servers: Rep
 
 
 @pytest.mark.heavy
-@pytest.mark.guarantee("failover")
+@pytest.mark.guarantee(name="failover")
 def test_read_after_position_lost_in_failover_raises_conflict(own_servers: Replication, opens: Open) -> None:
     old, (new, other) = own_servers.primary, own_servers.standbys
     for standby in (new, other):

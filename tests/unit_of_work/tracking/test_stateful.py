@@ -549,7 +549,7 @@ def other_url(mesh_storage_databases):
 @pytest.mark.parametrize(
     ("api", "examples"),
     [
-        pytest.param("sync", 8, marks=pytest.mark.guarantee("Session equivalence")),
+        pytest.param("sync", 8, marks=pytest.mark.guarantee(name="Session equivalence")),
         ("sync", 100),
         ("asyncio", 30),
     ],
