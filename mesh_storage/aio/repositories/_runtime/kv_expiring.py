@@ -55,15 +55,14 @@ class AsyncExpiringRepository(AsyncVersionedRepository[M]):
     async def _put_if(self, key: str, value: object, if_version: int | None, ttl: Duration | None) -> M:
         """Store a value with an optional version check and an optional TTL."""
         if if_version is None and ttl is None:
-            return await self._put(key, value)
-        checked_ttl = check_ttl(ttl)
-        if if_version is None:
-            entry = await self._put_by(self._statements.put_expiring, key, value, ttl=checked_ttl)
+            entry = await self._put_by(self._statements.put, key, value)
+        elif if_version is None:
+            entry = await self._put_by(self._statements.put_expiring, key, value, ttl=check_ttl(ttl))
         elif validation.integer("if_version", if_version, 0) == 0:
-            entry = await self._put_by(self._statements.put_new, key, value, ttl=checked_ttl)
+            entry = await self._put_by(self._statements.put_new, key, value, ttl=check_ttl(ttl))
         else:
             entry = await self._put_by(
-                self._statements.put_expected, key, value, ttl=checked_ttl, expected_version=if_version
+                self._statements.put_expected, key, value, ttl=check_ttl(ttl), expected_version=if_version
             )
         if entry is None:
             assert if_version is not None, "without a condition, an upsert returns its row"
