@@ -327,7 +327,9 @@ class Listing(Generic[M]):
     def _choose_plan(self) -> Plan:
         """Force the plan only if one index has the matching rows in sort order."""
         is_indexed = not self._expressions.order and self.model.is_keyed(self._expressions.criteria)
-        return Plan.LISTING if is_indexed else Plan.FREE
+        if not is_indexed:
+            return Plan.FREE
+        return Plan.LISTING if self._expressions.criteria else Plan.PAGE
 
     def _is_plain(self) -> bool:
         return self._is_by_text and self.model.is_binary

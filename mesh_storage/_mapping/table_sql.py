@@ -47,7 +47,7 @@ class TableStatements(Generic[M]):
         self.count = Statement(f"SELECT count(*) FROM {self.table.name}")
         self.page = Statement(
             f"SELECT {self.columns} {rows} > :after ORDER BY {key.name} LIMIT :limit",
-            plan=Plan.LISTING,
+            plan=Plan.PAGE,
             limit="integer",
         )
 

@@ -263,6 +263,18 @@ def test_repeated_claims_on_long_queue_reuse_generic_plan(mesh_storage_url: str,
     assert plans_made(mesh_storage_url, lambda uow: uow.messages.claim("busy", limit=limit)) <= 5
 
 
+def test_pages_of_a_large_table_are_not_planned_again(storage, raw) -> None:
+    raw.execute(
+        """INSERT INTO mesh_messages (id, from_node, to_node, content)
+           SELECT n, 'a', 'busy', '' FROM generate_series(1, 5000) n; ANALYZE mesh_messages"""
+    )
+    with storage.begin() as uow:
+        for _ in range(20):
+            uow.messages.page(to_node="busy", limit=10)
+        plans = "SELECT custom_plans FROM pg_prepared_statements WHERE statement ~ 'FROM mesh_messages'"
+        assert uow.session.scalars(text(plans)).all() == [0]
+
+
 PICKED: dict[str, dict[str, Any]] = {
     "several statuses": {"status": ["STATUS_H", "STATUS_K"]},
     "a status by name": {"status": "STATUS_H", "order_by": "name"},

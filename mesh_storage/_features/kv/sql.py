@@ -28,9 +28,7 @@ class VersionedEntries(KeyValueStatements[M]):
         self.update = self._build_update(condition=f"{is_live} AND version = coalesce(:expected_version, version)")
         self.in_range = f'FROM {table} WHERE {key} COLLATE "C" >= :start AND {key} COLLATE "C" < :stop AND {is_live}'
         in_order = f'{self.in_range} ORDER BY {key} COLLATE "C"'
-        self.page_range = Statement(
-            f"SELECT {self.columns} {in_order} LIMIT :limit", plan=Plan.LISTING, limit="integer"
-        )
+        self.page_range = Statement(f"SELECT {self.columns} {in_order} LIMIT :limit", plan=Plan.PAGE, limit="integer")
         self.all = Statement(f"SELECT {key}, {value} {in_order}", plan=Plan.LISTING)
         self.count_range = Statement(f"SELECT count(*) {self.in_range}", plan=Plan.LISTING)
         self.delete_range = Statement(f"DELETE {self.in_range}", plan=Plan.LISTING)

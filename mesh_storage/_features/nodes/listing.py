@@ -213,6 +213,7 @@ class NodeListing(Listing[M]):
         is_keyed = not narrowing and self._named in ("id", "name") and model.is_keyed(own_criteria, self._named)
         continues = self._named == "id" and all(map(_is_after_id, own_criteria))
         self._by_index = bool(self._named) and has_index and (is_keyed or continues or not own_criteria)
+        self._index_plan = Plan.LISTING if own_criteria and not continues else Plan.PAGE
         self._counts_by_index = self._by_index or not own_criteria  # A count has no sort order that could mislead.
         self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
         for name, allowed in values.items():
@@ -274,7 +275,7 @@ class NodeListing(Listing[M]):
         return rows.order_by(*self._leading, order[0]) if self._leading else rows.order_by(*order)
 
     def _choose_plan(self) -> Plan:
-        return Plan.LISTING if self._by_index else Plan.FREE
+        return self._index_plan if self._by_index else Plan.FREE
 
     def _is_plain(self) -> bool:
         return False

@@ -96,7 +96,7 @@ def list_open(state: State | None, *, of_one: bool, newest_first: bool, omits_or
         """,
         # No index has the due or the delayed deliveries of all receivers in send order. Only statistics can tell
         # whether they are few enough to sort, or common enough to find among the others.
-        plan=Plan.FREE if state in ("due", "delayed") and not of_one else Plan.LISTING,
+        plan=Plan.FREE if state in ("due", "delayed") and not of_one else Plan.PAGE,
     )
 
 
@@ -144,7 +144,7 @@ def list_dead(*, of_one: bool, omits_orphans: bool) -> Statement:
         page = "(d.receiver, d.seq) > (:receiver, :seq) ORDER BY d.receiver, d.seq"
     also = _HAS_MESSAGE if omits_orphans else ""
     return statement(
-        f"SELECT {DELIVERY_COLUMNS}, {source} WHERE d.state = 'dead' {also} AND {page} LIMIT :limit", plan=Plan.LISTING
+        f"SELECT {DELIVERY_COLUMNS}, {source} WHERE d.state = 'dead' {also} AND {page} LIMIT :limit", plan=Plan.PAGE
     )
 
 

@@ -86,6 +86,7 @@ class MessageListingStatements:
             # read all of the sender's messages in that range.
             conditions.append("to_node = :to_node" if has_time_range else seek_next("to_node", ":to_node"))
         self._ends = "".join(f"{condition} AND " for condition in conditions)
+        self._page_plan = Plan.PAGE if self._leading == ends else Plan.LISTING
         self.page = cache(self._build_page)
         counted = self._within("SELECT id FROM mesh_messages", "(timestamp, id) > (:time, :id)", _BY_TIME)
         is_filtered = ends or has_time_range
@@ -102,8 +103,8 @@ class MessageListingStatements:
             condition = f"({sort_key}) < ({start}) AND timestamp >= :first" if has_start else "timestamp >= :first"
             rows = self._within(_SELECT, condition, order, " DESC")
         page = _build_listing(f"{rows} LIMIT :limit")
-        if by_receiver:  # No index ends with the receiver, so that order needs a sort.
-            page.plan = Plan.FREE
+        # No index ends with the receiver, so that order needs a sort.
+        page.plan = Plan.FREE if by_receiver else self._page_plan
         return page
 
     def _within(self, select: str, condition: str, order: tuple[str, ...], direction: str = "") -> str:
