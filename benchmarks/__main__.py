@@ -14,10 +14,7 @@ from pathlib import Path
 from benchmarks.harness import charts
 from benchmarks.harness.comparison import Workload, compare
 from benchmarks.harness.database import durable_database
-from benchmarks.harness.regression import UnsupportedWorkloadError, compare_sides, start_sides
-from benchmarks.harness.releases import COMPARED, extract_release
 from benchmarks.harness.report import Report
-from benchmarks.page import RESULTS
 from benchmarks.workloads import (
     bulk,
     caching,
@@ -38,55 +35,20 @@ from benchmarks.workloads import (
     watching,
 )
 from benchmarks.workloads.limits import MEASUREMENTS
-from tools.archives import MissingCommitError
 
 ROWS = 200_000
 QUICK_ROWS = 2_000
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the benchmarks selected by the arguments. Exit with status 1 if any benchmark failed or regressed."""
-    parser = _parser()
-    given = parser.parse_args(arguments)
-    if given.against is None:
-        given.against = "" if given.quick and not given.regressions_only else COMPARED
+    """Run the benchmarks selected by the arguments. Exit with status 1 if any benchmark failed."""
+    given = _parser().parse_args(arguments)
     rounds = given.rounds or (1 if given.quick else 7)
-    workloads = {workload: module for workload, module in _find_workloads().items() if given.only in workload.name}
-    if given.regressions_only and not (given.against and workloads):
-        parser.error("--regressions-only has nothing to compare: check --against and --only")
-    recorded = Report.from_json(RESULTS.read_text(encoding="utf-8"))  # Read it before --json replaces it.
-    latest, *earlier = given.against.split(",")
-    report = Report(quick=given.quick, against=latest)
-    report.earlier = [Report(quick=given.quick, against=commit) for commit in earlier]
-    if given.against and workloads:
-        try:
-            for comparison in (report, *report.earlier):
-                _compare_with_release(given, report, comparison, workloads, rounds)
-        except MissingCommitError as error:
-            parser.error(f"{error}, or skip the comparison with --against ''")
-    if not given.regressions_only:
-        _compare_with_baselines(given, report, list(workloads), rounds)
-        if not given.quick:
-            print("", *report.find_new_misses(recorded) or ["No target is newly missed."], sep="\n")
-    if problems := report.find_problems():
-        sys.exit("\n".join(problems))
-
-
-def _compare_with_release(
-    given: argparse.Namespace, report: Report, comparison: Report, workloads: dict[Workload, str], rounds: int
-) -> None:
-    """Fill `comparison`, which is the report itself or one of its earlier comparisons."""
-    commit = comparison.against
-    with extract_release(commit) as release, start_sides(release, QUICK_ROWS if given.quick else ROWS) as sides:
-        for workload, module in workloads.items():
-            with _step(report, given.json, f"{workload.name}, against {commit}"):
-                try:
-                    change = compare_sides(sides, module, workload, rounds, quick=given.quick)
-                except UnsupportedWorkloadError as error:
-                    comparison.unsupported[workload.name] = str(error).replace(str(release), commit)
-                else:
-                    comparison.changes[workload.name] = change
-    print(f"{comparison.format_changes()}\n", flush=True)
+    workloads = [workload for workload in _find_workloads() if given.only in workload.name]
+    report = Report(quick=given.quick)
+    _compare_with_baselines(given, report, workloads, rounds)
+    if report.failures:
+        sys.exit(f"failed benchmarks: {'; '.join(report.failures)}")
 
 
 def _compare_with_baselines(given: argparse.Namespace, report: Report, workloads: list[Workload], rounds: int) -> None:
@@ -143,8 +105,7 @@ def _sizes(given: argparse.Namespace) -> list[int]:
     return [*sizes, 10_000_000] if given.large else sizes
 
 
-def _find_workloads() -> dict[Workload, str]:
-    """Return the workloads, each with the name of its module."""
+def _find_workloads() -> list[Workload]:
     if not direct_calls.WORKLOADS:
         print("skipping the throughput of direct calls: psycopg-pool is not installed")
     modules = [direct_calls, single, bulk, raft, threads, versions, planning, startup]
@@ -155,22 +116,16 @@ def _find_workloads() -> dict[Workload, str]:
     else:
         modules += [aio, application_models]
     modules.append(delivery)  # The delivery workloads run last, because they truncate the messages table.
-    return {workload: module.__name__ for module in modules for workload in module.WORKLOADS}
+    return [workload for module in modules for workload in module.WORKLOADS]
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m benchmarks", description="Measure mesh_storage against its previous release and plain psycopg."
+        prog="python -m benchmarks", description="Time mesh_storage against plain psycopg and other libraries."
     )
     parser.add_argument(
         "--only", default="", metavar="NAME", help="run only benchmarks whose name contains this, such as 'growth'"
     )
-    parser.add_argument(
-        "--against",
-        metavar="COMMIT,COMMIT",
-        help=f"fail on a regression against these commits; '' to skip (default: {COMPARED}, or '' with --quick)",
-    )
-    parser.add_argument("--regressions-only", action="store_true", help="run only the comparison with those commits")
     parser.add_argument("--rounds", type=int, metavar="N", help="rounds per workload (default: 7)")
     parser.add_argument(
         "--rows",

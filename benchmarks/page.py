@@ -220,7 +220,7 @@ _TABLES: dict[str, Callable[[Report], str]] = {
     "Session fallback": _session_fallback,
     "node listings": _node_listings,
     "queues": _queues,
-    "targets": Report.format_targets,
+    "comparisons": Report.format_comparisons,
     **{name: partial(_measurements, name) for name in _MEASUREMENTS},
 }
 _CHARTS: dict[str, Callable[[Report], str]] = {

@@ -28,23 +28,6 @@ class Sample(NamedTuple):
     """Wall-clock seconds."""
 
 
-class Target(NamedTuple):
-    """The performance target relative to a baseline: a maximum CPU ratio and a minimum throughput ratio."""
-
-    cpu: float | None = None
-    throughput: float | None = None
-
-    def __str__(self) -> str:
-        limits = []
-        if self.cpu is not None:
-            limits.append(f"CPU ≤ {self.cpu:g}")
-        if self.throughput is not None:
-            limits.append(f"throughput ≥ {self.throughput:g}")
-        return ", ".join(limits)
-
-
-NO_TARGET = Target()
-
 Round = Callable[[int], Sample | None]
 """A function that runs the workload a given number of times. The function returns None, or returns its own cost
 measurement if the benchmark process cannot measure the cost."""
@@ -56,7 +39,6 @@ class Baseline:
 
     name: str
     round: Round
-    target: Target = NO_TARGET
 
 
 @dataclass(frozen=True)
@@ -96,7 +78,6 @@ class Comparison:
 
     workload: str
     baseline: Annotated[str, Field(alias="rival")]
-    target: Target
     cpu_ours: float
     """The library's median CPU time per item across rounds, in microseconds. The next three fields are also in
     microseconds per item."""
@@ -106,12 +87,6 @@ class Comparison:
     cpu_ratio: float
     """The median of the per-round ratios, which is robust to changes in machine speed."""
     throughput_ratio: float
-
-    @property
-    def meets_target(self) -> bool:
-        """Whether the ratios meet the target."""
-        cpu, throughput = self.target
-        return (cpu is None or self.cpu_ratio <= cpu) and (throughput is None or self.throughput_ratio >= throughput)
 
 
 def compare(
@@ -136,7 +111,6 @@ def compare(
         Comparison(
             workload.name,
             baseline.name,
-            baseline.target,
             cpu_ours=median(one.cpu for one in ours) * per_item,
             cpu_baseline=median(one.cpu for one in theirs) * per_item,
             wall_ours=median(one.wall for one in ours) * per_item,

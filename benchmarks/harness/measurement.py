@@ -7,9 +7,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Measurement:
-    """A measured value and its upper limit, if the project has a target for it."""
+    """A measured value."""
 
     name: str
     value: float
     unit: str
-    limit: float | None = None

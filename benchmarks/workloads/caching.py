@@ -40,7 +40,7 @@ def hits(database: Database) -> Measurement:
             database_times += _times(from_database)
             cache_times += _times(from_redis)
     ratio = statistics.median(cache_times) / statistics.median(database_times)
-    return Measurement("a hit of the cache, against the database", ratio, "x", limit=0.6)
+    return Measurement("a hit of the cache, against the database", ratio, "x")
 
 
 def _times(call: Callable[[], None]) -> list[float]:

@@ -21,7 +21,7 @@ from typing import Any
 import psycopg
 
 from benchmarks.baselines import queues
-from benchmarks.harness.comparison import Baseline, Benchmark, Sample, Target, Workload
+from benchmarks.harness.comparison import Baseline, Benchmark, Sample, Workload
 from benchmarks.harness.database import Database
 from benchmarks.harness.measurement import Measurement
 from benchmarks.harness.processes import backend_cpu
@@ -81,29 +81,29 @@ class _Drained:
 
 
 @contextmanager
-def _benchmark(batch: int, target: float, database: Database) -> Generator[Benchmark]:
+def _benchmark(batch: int, database: Database) -> Generator[Benchmark]:
     def round_of(queue: queues.Queue) -> Callable[[int], Sample]:
         return _Drained(queue, database.url, database.connect_arguments, batch)
 
-    baselines = [Baseline("plain psycopg", round_of(queues.PLAIN), Target(throughput=target))]
+    baselines = [Baseline("plain psycopg", round_of(queues.PLAIN))]
     for peer in queues.PEERS:
         if all(importlib.util.find_spec(module) for module in peer.modules):
             with psycopg.connect(**database.connect_arguments, autocommit=True) as connection:
                 peer.install(connection)
-            baselines.append(Baseline(peer.name, round_of(peer), Target(throughput=peer.targets.get(batch))))
+            baselines.append(Baseline(peer.name, round_of(peer)))
     yield Benchmark(round_of(queues.OURS), [*baselines, Baseline("its own consume", round_of(queues.CONSUMING))])
 
 
 WORKLOADS = [
     Workload(
         f"queue: claim and acknowledge by {batch}, {WORKERS} processes",
-        partial(_benchmark, batch, target),
+        partial(_benchmark, batch),
         _MESSAGES[batch],
         _QUICK_MESSAGES,
         turns=1,
         max_rounds=3,
     )
-    for batch, target in ((50, 0.8), (1, 0.75))
+    for batch in (50, 1)
 ]
 
 
@@ -166,7 +166,7 @@ def growth(what: str, measure: Callable[[Database, int], float], database: Datab
         _queued(database, number)
         measure(database, 20)
         times.append(measure(database, 100 if number < _QUICK_ROWS else 500))
-    return Measurement(f"queue: growth of {what}, 1,000,000 queued against 10,000", times[1] / times[0], "x", limit=1.2)
+    return Measurement(f"queue: growth of {what}, 1,000,000 queued against 10,000", times[1] / times[0], "x")
 
 
 def idle(database: Database) -> Measurement:
@@ -177,9 +177,7 @@ def idle(database: Database) -> Measurement:
     Timer(seconds, stop.set).start()
     database.storage.consume([f"nobody-{number}" for number in range(1000)], lambda *_: None, stop=stop)
     used = time.process_time() - started
-    return Measurement(
-        "queue: CPU of a worker for 1,000 receivers without messages", 100 * used / seconds, "%", limit=2
-    )
+    return Measurement("queue: CPU of a worker for 1,000 receivers without messages", 100 * used / seconds, "%")
 
 
 def waiting(database: Database) -> Measurement:
@@ -208,7 +206,7 @@ def waiting(database: Database) -> Measurement:
     # The pool may replace a connection during the measurement, which starts a new server process. The CPU time is
     # therefore computed separately for each process.
     spent = sum(after[pid] - before.get(pid, 0) for pid in after)
-    return Measurement("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%", limit=0.4)
+    return Measurement("queue: CPU of the server for a process that waits", 100 * spent / seconds, "%")
 
 
 def fleet(database: Database) -> Measurement:
@@ -235,7 +233,7 @@ def fleet(database: Database) -> Measurement:
 
     started = time.perf_counter()
     asyncio.run(work())
-    return Measurement("queue: two commands to each of 1,000 slow devices", time.perf_counter() - started, "s", limit=5)
+    return Measurement("queue: two commands to each of 1,000 slow devices", time.perf_counter() - started, "s")
 
 
 def old_snapshot(database: Database) -> Measurement:
@@ -256,7 +254,7 @@ def old_snapshot(database: Database) -> Measurement:
                 break
             done += len(claimed)
         after = _claim_ms(database, 300 if dead > _QUICK_ROWS else 20)
-    return Measurement(f"queue: a claim behind {dead:,} dead rows", after / before, "x", limit=1.5)
+    return Measurement(f"queue: a claim behind {dead:,} dead rows", after / before, "x")
 
 
 def send_against_store(database: Database) -> Measurement:
@@ -268,7 +266,7 @@ def send_against_store(database: Database) -> Measurement:
             with database.storage.begin() as uow:
                 getattr(uow.messages, call)(new_message())
             found.append(time.perf_counter() - started)
-    return Measurement("queue: send against store", median(times["send"]) / median(times["store"]), "x", limit=1.5)
+    return Measurement("queue: send against store", median(times["send"]) / median(times["store"]), "x")
 
 
 def wal(database: Database) -> Measurement:
@@ -286,7 +284,7 @@ def wal(database: Database) -> Measurement:
                 uow.messages.ack(claimed)
         query = "SELECT pg_current_wal_insert_lsn() - %s::pg_lsn"
         (written,) = connection.execute(query, [started]).fetchall()[0]
-    return Measurement("queue: WAL to claim and acknowledge a message", float(written) / number, "B", limit=1_000)
+    return Measurement("queue: WAL to claim and acknowledge a message", float(written) / number, "B")
 
 
 MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {

@@ -20,7 +20,7 @@ from typing import Any
 from pydantic import SecretStr
 
 from benchmarks.baselines import plain
-from benchmarks.harness.comparison import NO_TARGET, Baseline, Benchmark, Round, Target, Workload, last_a_second
+from benchmarks.harness.comparison import Baseline, Benchmark, Round, Workload, last_a_second
 from benchmarks.harness.database import Database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.samples import CONTENT, NODE_STATE, encode, new_number
@@ -258,7 +258,7 @@ def _in_tasks(calls: _Calls, address: _Address, tasks: int) -> Generator[tuple[R
 
 @contextmanager
 def _benchmark(
-    operation: Operation, callers: int, kind: str, target: Target, database: Database, *, delayed: bool
+    operation: Operation, callers: int, kind: str, database: Database, *, delayed: bool
 ) -> Generator[Benchmark]:
     calls = _Calls(operation, database)
     open_rounds = _in_tasks if kind == "task" else _in_threads
@@ -266,9 +266,7 @@ def _benchmark(
         for run in (ours, *rounds.values()):  # Open all connections, and prepare the statement on each of them.
             run(max(_MIN_WARM_UP_CALLS, callers * _WARM_UP_CALLS_PER_CALLER))
         lengthen = last_a_second if callers > 1 else lambda run: run
-        baselines = [
-            Baseline(name, lengthen(run), target if name == PSYCOPG else NO_TARGET) for name, run in rounds.items()
-        ]
+        baselines = [Baseline(name, lengthen(run)) for name, run in rounds.items()]
         # Commit latency drifts during a round. Alternating all implementations exposes them equally to that drift.
         yield Benchmark(lengthen(ours), baselines, cleanup=calls.verify, alternating=len(baselines))
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
@@ -284,12 +282,10 @@ def workload_name(operation: Operation, callers: int, kind: str, *, delayed: boo
     return f"direct: {operation.name}, {callers} {kind}{'s' if callers > 1 else ''}{suffix}"
 
 
-def _workload(
-    operation: Operation, callers: int, kind: str, target: float | None, calls: int, *, delayed: bool = False
-) -> Workload:
+def _workload(operation: Operation, callers: int, kind: str, calls: int, *, delayed: bool = False) -> Workload:
     return Workload(
         workload_name(operation, callers, kind, delayed=delayed),
-        partial(_benchmark, operation, callers, kind, Target(throughput=target), delayed=delayed),
+        partial(_benchmark, operation, callers, kind, delayed=delayed),
         calls,
         quick_calls=max(10, callers),
         turns=12 if callers == 1 else 1,  # With many callers, a turn must be long enough to reach a steady state.
@@ -298,15 +294,15 @@ def _workload(
 
 WORKLOADS = [
     *(
-        _workload(operation, 1, kind, 1.0, 60 if delayed else 1200, delayed=delayed)
+        _workload(operation, 1, kind, 60 if delayed else 1200, delayed=delayed)
         for delayed, kind, operation in itertools.product((False, True), ("thread", "task"), (HEARTBEAT, STORE, READ))
     ),
-    _workload(HEARTBEAT, 4, "task", None, calls=1_200),
-    _workload(HEARTBEAT, 16, "task", 3.5, calls=2_400),
-    _workload(HEARTBEAT, 64, "task", None, calls=3_200),
-    _workload(HEARTBEAT, 256, "task", 10, calls=5_120),
-    _workload(STORE, 256, "task", 6, calls=3_840),
-    _workload(SEND, 256, "task", 6, calls=3_840),
-    _workload(HEARTBEAT, 40, "thread", 3, calls=3_200),
-    _workload(READ, 40, "thread", 5, calls=6_000),
+    _workload(HEARTBEAT, 4, "task", calls=1_200),
+    _workload(HEARTBEAT, 16, "task", calls=2_400),
+    _workload(HEARTBEAT, 64, "task", calls=3_200),
+    _workload(HEARTBEAT, 256, "task", calls=5_120),
+    _workload(STORE, 256, "task", calls=3_840),
+    _workload(SEND, 256, "task", calls=3_840),
+    _workload(HEARTBEAT, 40, "thread", calls=3_200),
+    _workload(READ, 40, "thread", calls=6_000),
 ]

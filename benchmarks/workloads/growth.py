@@ -9,7 +9,6 @@ from benchmarks.harness.comparison import Comparison, Workload, compare
 from benchmarks.harness.database import MOST_OTHER_ROWS, Database
 from benchmarks.workloads import bulk, single
 
-LIMIT = 1.2
 WORKLOADS = [
     *single.WORKLOADS,
     *(workload for workload in bulk.WORKLOADS if workload.items > 1 and "routes" not in workload.name),

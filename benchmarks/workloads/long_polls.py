@@ -76,9 +76,7 @@ def server_cpu(database: Database) -> Measurement:
                 after = backend_cpu(connection)
         return sum(used - before.get(pid, 0) for pid, used in after.items())
 
-    return Measurement(
-        "direct: server CPU for 5,000 idle long polls", 100 * asyncio.run(measure()) / seconds, "%", limit=2
-    )
+    return Measurement("direct: server CPU for 5,000 idle long polls", 100 * asyncio.run(measure()) / seconds, "%")
 
 
 def latency(database: Database) -> Measurement:
@@ -97,7 +95,7 @@ def latency(database: Database) -> Measurement:
                 slowest = max(slowest, arrived_at - sent_at)
         return slowest
 
-    return Measurement("direct: slowest of 50 messages to 5,000 long polls", asyncio.run(measure()), "s", limit=0.3)
+    return Measurement("direct: slowest of 50 messages to 5,000 long polls", asyncio.run(measure()), "s")
 
 
 MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {

@@ -11,7 +11,7 @@ import psycopg
 from pydantic import SecretStr
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload
+from benchmarks.harness.comparison import Baseline, Benchmark, Workload
 from benchmarks.harness.database import Database
 from mesh_storage import MeshStorage, Node, Settings, schema
 from tests.support import pgbouncer
@@ -61,7 +61,7 @@ def _mixed(database: Database, *, is_pooled: bool) -> Generator[Benchmark]:
                         assert uow.state.get("key-1")
                         assert uow.node_states.get("node-1")
 
-            baseline = Baseline("library repositories", partial(read, is_mixed=False), Target(cpu=1.15))
+            baseline = Baseline("library repositories", partial(read, is_mixed=False))
             yield Benchmark(partial(read, is_mixed=True), [baseline])
         admin.execute("DROP TABLE tickets; TRUNCATE nodes CASCADE")
 

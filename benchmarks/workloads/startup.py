@@ -8,7 +8,7 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from benchmarks.harness.comparison import Baseline, Benchmark, Round, Sample, Target, Workload
+from benchmarks.harness.comparison import Baseline, Benchmark, Round, Sample, Workload
 from benchmarks.harness.database import Database
 
 _TIMED_IMPORT = """
@@ -35,7 +35,7 @@ def import_library(_database: Database) -> Generator[Benchmark]:
     parts = importing("import sqlalchemy.orm, sqlalchemy.dialects.postgresql, psycopg, pydantic_settings")
     yield Benchmark(
         importing("from mesh_storage import MeshStorage"),  # The package imports its public names lazily.
-        [Baseline("importing SQLAlchemy's ORM", orm, Target(cpu=1.1)), Baseline("importing its parts", parts)],
+        [Baseline("importing SQLAlchemy's ORM", orm), Baseline("importing its parts", parts)],
     )
 
 

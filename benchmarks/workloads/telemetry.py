@@ -20,7 +20,6 @@ from mesh_storage.aio import AsyncMeshStorage
 _ROUNDS = 21
 _QUICK_ROWS = 2_000
 _CALLS = 1_000
-_LIMIT_US = 8.0
 
 
 def _calls(storage: MeshStorage) -> None:
@@ -74,19 +73,17 @@ def _measure(database: Database, work: Callable[[MeshStorage], None], *, spans: 
 
 def call(database: Database) -> Measurement:
     """Measure the overhead of metrics per call in a unit of work."""
-    return Measurement("telemetry: metrics of a call", _measure(database, _calls), "µs", _LIMIT_US)
+    return Measurement("telemetry: metrics of a call", _measure(database, _calls), "µs")
 
 
 def unit_of_work(database: Database) -> Measurement:
     """Measure the overhead of metrics for a single-call unit of work, which records three additional durations."""
-    return Measurement(
-        "telemetry: metrics of a unit of work of one call", _measure(database, _units), "µs", 4 * _LIMIT_US
-    )
+    return Measurement("telemetry: metrics of a unit of work of one call", _measure(database, _units), "µs")
 
 
 def direct_call(database: Database) -> Measurement:
     """Measure the overhead of metrics for a direct call that runs alone."""
-    return Measurement("telemetry: metrics of a direct call", _measure(database, _direct_calls), "µs", 4 * _LIMIT_US)
+    return Measurement("telemetry: metrics of a direct call", _measure(database, _direct_calls), "µs")
 
 
 def batched_call(database: Database) -> Measurement:
@@ -104,14 +101,12 @@ def batched_call(database: Database) -> Measurement:
             )
         finally:
             run(storages.aclose())
-    return Measurement("telemetry: metrics of a batched call", added, "µs", 2 * _LIMIT_US)
+    return Measurement("telemetry: metrics of a batched call", added, "µs")
 
 
 def call_with_span(database: Database) -> Measurement:
     """Measure the per-call overhead of metrics plus a span that is created but not exported."""
-    return Measurement(
-        "telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs", 11 * _LIMIT_US
-    )
+    return Measurement("telemetry: metrics and span of a call", _measure(database, _calls, spans=True), "µs")
 
 
 MEASUREMENTS: dict[str, Callable[[Database], Measurement]] = {

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 
 from benchmarks.baselines import plain
-from benchmarks.harness.comparison import Baseline, Benchmark, Target, Workload, last_a_second
+from benchmarks.harness.comparison import Baseline, Benchmark, Workload, last_a_second
 from benchmarks.harness.database import Database
 from benchmarks.harness.samples import CONTENT, new_number
 from benchmarks.workloads.single import new_message
@@ -31,9 +31,7 @@ def store_message_in_threads(database: Database) -> Generator[Benchmark]:
         def theirs(calls: int) -> None:
             in_all(executor, lambda number: store_by_psycopg(cursors[number], calls // THREADS))
 
-        yield Benchmark(
-            last_a_second(ours), [Baseline("psycopg, 8 threads", last_a_second(theirs), Target(throughput=0.7))]
-        )
+        yield Benchmark(last_a_second(ours), [Baseline("psycopg, 8 threads", last_a_second(theirs))])
 
 
 def in_all(executor: ThreadPoolExecutor, work: Callable[[int], None]) -> None:

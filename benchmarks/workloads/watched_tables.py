@@ -33,9 +33,7 @@ def update(database: Database) -> Measurement:
         for number in range(_CALLS):
             cursor.execute(_UPDATE.format(table).encode(), [f"dest-{number % database.rows + 1}"])
 
-    return Measurement(
-        "watched tables: updating watched rows, against a library table", _ratio(database, work), "x", limit=1.1
-    )
+    return Measurement("watched tables: updating watched rows, against a library table", _ratio(database, work), "x")
 
 
 def insert(database: Database) -> Measurement:
@@ -45,9 +43,7 @@ def insert(database: Database) -> Measurement:
     def work(cursor: psycopg.Cursor[tuple[object, ...]], table: str) -> None:
         cursor.execute(_INSERT.format(table).encode(), [rows])
 
-    return Measurement(
-        "watched tables: inserting watched rows, against a library table", _ratio(database, work), "x", limit=1.1
-    )
+    return Measurement("watched tables: inserting watched rows, against a library table", _ratio(database, work), "x")
 
 
 def _ratio(database: Database, work: Callable[[psycopg.Cursor[tuple[object, ...]], str], None]) -> float:

@@ -42,7 +42,7 @@ def latency(database: Database) -> Measurement:
             break
     writer.join()
     median = statistics.median(delays) * 1000
-    return Measurement("a change is seen, median at poll=0.1", median, "ms", limit=_POLL_S * 1000 / 2 + 5)
+    return Measurement("a change is seen, median at poll=0.1", median, "ms")
 
 
 def catch_up(database: Database) -> Measurement:
@@ -52,7 +52,7 @@ def catch_up(database: Database) -> Measurement:
         many = _MANY if database.rows > _QUICK_ROWS else _QUICK_ROWS
         uow.state.put_many({f"many/{number}": b"x" * 16 for number in range(many)})
     ours, theirs = zip(*((_watch(database, cursor), _select(database)) for _ in range(_ROUNDS)), strict=True)
-    return Measurement("catching up, against a SELECT", min(ours) / min(theirs), "x", limit=2)
+    return Measurement("catching up, against a SELECT", min(ours) / min(theirs), "x")
 
 
 def _watch(database: Database, cursor: str) -> float:

@@ -121,10 +121,10 @@ def test_performance_docs_match_recorded_results(page_copy: Path) -> None:
         assert path.read_text() == (ROOT / "docs" / path.name).read_text(), "run python -m benchmarks.page"
 
 
-def test_published_targets_match_a_complete_run() -> None:
+def test_published_comparisons_match_a_complete_run() -> None:
     report = Report.from_json(page.RESULTS.read_text())
     assert (report.quick, report.failures) == (False, [])
-    assert report.format_targets() in (ROOT / "benchmarks/README.md").read_text()
+    assert report.format_comparisons() in (ROOT / "benchmarks/README.md").read_text()
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:
@@ -144,7 +144,7 @@ def test_failed_benchmark_does_not_discard_other_results(monkeypatch: pytest.Mon
         raise RuntimeError
 
     def succeed(_database: object) -> Measurement:
-        return Measurement("example", 1.0, "s", limit=2)
+        return Measurement("example", 1.0, "s")
 
     monkeypatch.setattr(
         command, "MEASUREMENTS", {"example: before": succeed, "example: bad": fail, "example: after": succeed}

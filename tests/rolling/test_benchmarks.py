@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -28,8 +29,9 @@ def test_fleet_rolls_forward_and_back_without_losing_a_command() -> None:
     assert replace(result, errors={"send: UnavailableError": 1}).find_violations()
 
 
-def test_workload_runs_with_both_releases(capsys: pytest.CaptureFixture[str]) -> None:
-    from benchmarks.__main__ import main
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="Valgrind is not installed")
+def test_call_is_counted_with_both_releases(capsys: pytest.CaptureFixture[str]) -> None:
+    from benchmarks.cost.__main__ import main
 
-    main(["--regressions-only", "--quick", "--only", "get one state"])
-    assert "\nget one state " in capsys.readouterr().out
+    main(["--only", "add 100 nodes"])
+    assert "| add 100 nodes | 5 | 2 |" in capsys.readouterr().out

@@ -1,0 +1,1 @@
+"""Detect regressions by counts, which do not depend on the speed or the load of the machine."""

@@ -1,0 +1,50 @@
+"""The counts of ordinary calls, and the rules by which `make bench` fails."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks.cost import __main__ as command
+from benchmarks.cost.targets import TARGETS, Cost, find_misses, find_regressions
+from tests.support.platforms import needs_linux
+from tools import archives
+
+
+@needs_linux("psycopg traces the protocol only on Linux")
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_calls_send_the_expected_statements_and_round_trips(api, mesh_storage_url):
+    worker = [sys.executable, "-m", "benchmarks.cost.worker", api, mesh_storage_url.replace("+psycopg", "")]
+    counts = json.loads(subprocess.check_output(worker, cwd=archives.ROOT))
+    assert counts == {name: [target.statements, target.round_trips] for name, target in TARGETS.items()}
+
+
+@pytest.mark.parametrize(
+    ("cost", "expected"),
+    [
+        (Cost(2, 1, 102), []),
+        (Cost(3, 2, 105), ["put takes 105 instructions instead of 100"]),
+        (Cost(3, 3, 90), ["put takes 3 round trips instead of 2"]),
+        (Cost(4, 2, 90), ["put takes 4 statements instead of 3"]),
+    ],
+)
+def test_each_count_can_be_a_regression(cost, expected):
+    assert [*find_regressions({"put": cost}, {"put": Cost(3, 2, 100)})] == expected
+
+
+def test_calls_are_compared_with_their_own_baselines():
+    counts = {"get node": 61, "get state": 59, "add 1,000 nodes": 1000, "add 1,000 devices": 2400}
+    misses = find_misses({name: Cost(1, 1, n) for name, n in counts.items()}, dict.fromkeys(counts, Cost(1, 1, 100)))
+    assert [miss.split(" times")[0] for miss in misses] == ["get node takes 0.610", "add 1,000 devices takes 2.400"]
+
+
+@pytest.mark.parametrize(("valgrind", "remedy"), [(None, "apt-get install valgrind"), ("valgrind", "--against ''")])
+def test_missing_valgrind_or_history_names_the_remedy(valgrind, remedy, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(command.shutil, "which", lambda _: valgrind)
+    monkeypatch.setattr(archives, "ROOT", tmp_path)
+    with pytest.raises(SystemExit, match=r"^2$"):
+        command.main([])
+    assert remedy in capsys.readouterr().err
