@@ -29,7 +29,7 @@ def create_model(uow, default):
         body = orm.mapped_column(JSONB(none_as_null=True), default=default)
         state = orm.mapped_column(sa.Text, server_default="new")
 
-    Base.metadata.create_all(uow.session.connection())
+    uow.session.execute(sa.schema.CreateTable(Sample.__table__))
     return Sample
 
 
