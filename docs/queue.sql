@@ -3842,7 +3842,7 @@ ORDER BY m.id;
 -- mesh_storage/_features/messaging/sql/backlog.py
 
 -- name: list_open(state=None, of_one=False, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 -- Return the query for a page of the unacknowledged deliveries of one receiver, or of all receivers.
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
@@ -3900,7 +3900,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state=None, of_one=False, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -3977,7 +3977,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state=None, of_one=False, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -4034,7 +4034,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state=None, of_one=False, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -4111,7 +4111,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state=None, of_one=True, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4179,7 +4179,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state=None, of_one=True, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4267,7 +4267,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state=None, of_one=True, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4335,7 +4335,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state=None, of_one=True, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4583,7 +4583,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='due', of_one=True, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4682,7 +4682,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='due', of_one=True, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4804,7 +4804,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='due', of_one=True, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -4903,7 +4903,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='due', of_one=True, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5131,7 +5131,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='delayed', of_one=True, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5217,7 +5217,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='delayed', of_one=True, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5321,7 +5321,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='delayed', of_one=True, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5407,7 +5407,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='delayed', of_one=True, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5511,7 +5511,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='leased', of_one=False, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5535,7 +5535,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='leased', of_one=False, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5564,7 +5564,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='leased', of_one=False, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5588,7 +5588,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='leased', of_one=False, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5617,7 +5617,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='leased', of_one=True, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5650,7 +5650,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='leased', of_one=True, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5688,7 +5688,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='leased', of_one=True, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5721,7 +5721,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='leased', of_one=True, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5759,7 +5759,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='waiting', of_one=False, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5783,7 +5783,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='waiting', of_one=False, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5812,7 +5812,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='waiting', of_one=False, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5836,7 +5836,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='waiting', of_one=False, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -5865,7 +5865,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='waiting', of_one=True, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5897,7 +5897,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='waiting', of_one=True, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5934,7 +5934,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='waiting', of_one=True, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -5966,7 +5966,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='waiting', of_one=True, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -6003,7 +6003,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='dead', of_one=False, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -6027,7 +6027,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='dead', of_one=False, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -6056,7 +6056,7 @@ FROM (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='dead', of_one=False, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -6080,7 +6080,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='dead', of_one=False, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL, d.available_at <= statement_timestamp()
 FROM (
@@ -6109,7 +6109,7 @@ FROM (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='dead', of_one=True, newest_first=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -6141,7 +6141,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='dead', of_one=True, newest_first=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -6178,7 +6178,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq ASC;
 
 -- name: list_open(state='dead', of_one=True, newest_first=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -6210,7 +6210,7 @@ LEFT JOIN LATERAL (
 ORDER BY d.seq DESC;
 
 -- name: list_open(state='dead', of_one=True, newest_first=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued, d.available_at <= statement_timestamp()
 FROM (
@@ -6311,7 +6311,7 @@ SELECT count(*)
 FROM redriven;
 
 -- name: list_dead(of_one=False, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 -- Return the query for a page of the dead-lettered deliveries of one receiver, or of all receivers.
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL
@@ -6321,7 +6321,7 @@ ORDER BY d.receiver, d.seq
 LIMIT :limit;
 
 -- name: list_dead(of_one=False, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, NULL,
     NULL, NULL, NULL, NULL, NULL, NULL
 FROM mesh_deliveries AS d
@@ -6332,7 +6332,7 @@ ORDER BY d.receiver, d.seq
 LIMIT :limit;
 
 -- name: list_dead(of_one=True, omits_orphans=False)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
 FROM mesh_deliveries AS d
@@ -6348,7 +6348,7 @@ ORDER BY d.seq
 LIMIT :limit;
 
 -- name: list_dead(of_one=True, omits_orphans=True)
--- plan: LISTING
+-- plan: PAGE
 SELECT d.receiver, d.attempts, d.token, d.available_at, d.key, d.reason, d.dead_at, d.state, d.message_id, d.seq, m.id,
     m.from_node, m.to_node, m.content, m.timestamp, m.created_at, m.queued
 FROM mesh_deliveries AS d

@@ -11,7 +11,7 @@ MODEL_LIMIT = 2.3
 
 
 class Cost(NamedTuple):
-    """What one call sends to the server, and executes in the client."""
+    """The counts of one call."""
 
     statements: int
     round_trips: int

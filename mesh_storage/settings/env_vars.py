@@ -63,7 +63,7 @@ def _read_variables(pattern: str, prefix: str, files: Files, encoding: str | Non
 def warn_of_unknown(
     aliases: Mapping[str, Sequence[str]], own: Collection[str], prefix: str, files: Files, encoding: str | None
 ) -> None:
-    """Warn about variables that have the prefix, but are no setting. `own` are the fields that a subclass has added."""
+    """Warn about variables with the prefix, but name no setting. `own` are the fields that a subclass has added."""
     # In a file, an application's own prefix may also be that of variables which are no concern of the library.
     if prefix == PREFIX or (prefix and files is None):
         pattern = re.escape(prefix) + "".join(f"(?!{name.upper()})" for name in own)

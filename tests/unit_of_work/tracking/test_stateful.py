@@ -545,6 +545,7 @@ def other_url(mesh_storage_databases):
 
 
 @pytest.mark.heavy
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("mode", ["default", "tracked", "tracked with listeners"])
 @pytest.mark.parametrize(
     ("api", "examples"),
