@@ -420,6 +420,7 @@ class SessionHabits(Habits):
 
     def __init__(self, storage, logs, ours, theirs):
         self.logs = logs
+        self.held = []
         for connection, log in zip((ours, theirs), logs, strict=True):
             connection.execute("DELETE FROM reports; INSERT INTO reports VALUES (1, '', '', '{}', '{}')")
             log.events.clear()
@@ -438,6 +439,11 @@ class SessionHabits(Habits):
             for side in self.sides
         )
         assert ours == theirs, "the objects differ"
+
+    @invariant()
+    def objects_outlive_a_savepoint(self):
+        """SQLAlchemy's rollback would not expire an object that was freed and read again inside the savepoint."""
+        self.held = [self.held, self.ours.session.identity_map.values()] if self.ours.savepoints else []
 
     @invariant()
     def events_are_equal(self):
