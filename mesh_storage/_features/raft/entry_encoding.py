@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from types import NoneType
 from typing import Any, NamedTuple
 
-from sqlalchemy.exc import SQLAlchemyError
-
 from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_of, written
 from mesh_storage._postgres.types import jsonb
+from mesh_storage._util.call_sites import find_call_site, is_first_report
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.models.inspection import unlisted
@@ -70,17 +70,16 @@ def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
     return NewEntries(index, [term], texts, data), stored[0]
 
 
-def many(entries: Iterable[LogEntry | tuple[int, int, JSON]], after: int | None = None) -> NewEntries | None:
+def many(entries: list[LogEntry | tuple[int, int, JSON]], after: int | None = None) -> NewEntries | None:
     """Validate and encode entries, or return None if there are none. The first entry must follow the index `after`.
 
     Raises:
         ConflictError: The indexes are not consecutive, or a term is lower than the preceding term.
         InvalidInputError: An entry cannot be stored. The error names the invalid field.
     """
-    listed = validation.many("entries", entries)
-    if not listed:
+    if not entries:
         return None
-    terms, indexes, values = _columns(listed)
+    terms, indexes, values = _columns(entries)
     CHECK_INDEX.column(indexes)
     CHECK_TERM.column(terms, indexes)
     texts, data, _ = _values(values, indexes)
@@ -127,15 +126,32 @@ def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
 
 def _load_payload(entry: LogEntry) -> bytes | None:
     """Return the bytes of a binary entry, which a model repository hides and a Session defers."""
-    if STATE not in vars(entry):
-        return vars(entry).get("data", getattr(entry, unlisted("data"), None))
-    try:
+    if STATE in vars(entry) and vars(entry)[STATE].persistent:
         return entry.data
-    except SQLAlchemyError as error:
-        raise InvalidInputError(
-            f"{entry!r} may be binary, but has no loaded data; read it with consensus_log or undefer(LogEntry.data)",
-            field="entries",
-        ) from error
+    return vars(entry).get("data", getattr(entry, unlisted("data"), None))
+
+
+def may_lack_payload(entry: object) -> bool:
+    """Return whether an entry has left its Session without `data`, so that it may be either binary or null."""
+    if not isinstance(entry, LogEntry) or "data" in (loaded := vars(entry)) or hasattr(entry, unlisted("data")):
+        return False
+    return loaded.get("entry") is None and STATE in loaded and loaded[STATE].detached
+
+
+def restore_payloads(entries: list[Any], stored: list[LogEntry]) -> list[Any]:
+    """Replace each entry that may lack its payload with the stored entry from which it was read."""
+
+    def identify(entry: LogEntry) -> tuple[Any, ...]:
+        return entry.term, entry.index, vars(entry).get("created_at")
+
+    originals = {identify(entry): entry for entry in stored if isinstance(entry.entry, bytes | None)}
+    restored = [originals.get(identify(entry), entry) if may_lack_payload(entry) else entry for entry in entries]
+    if any(map(may_lack_payload, restored)) and is_first_report("unloaded_payload", site := find_call_site()):
+        logging.getLogger("mesh_storage").warning(
+            "a detached LogEntry is appended as null, but may be binary; read it with undefer(LogEntry.data)",
+            extra={"event": "unloaded_payload", "called_at": site},
+        )
+    return restored
 
 
 def _form(entry: Any) -> str:

@@ -38,5 +38,20 @@ def test_binary_entry_that_the_orm_has_read_keeps_its_content(storage):
             assert [entry.entry for entry in uow.consensus_log.group(name).range(1, 2)] == [b"command", None]
     with storage.begin() as uow:
         detached = uow.session.scalars(query).all()
-    with pytest.raises(InvalidInputError, match="undefer"):
-        storage.consensus_log.group("c").append_many(detached)
+    storage.consensus_log.group("c").append_many(detached)
+    assert [entry.entry for entry in storage.consensus_log.group("c").range(1, 2)] == [b"command", None]
+
+
+def test_detached_entry_whose_row_is_gone_is_appended_as_null_with_a_warning(storage, caplog, monkeypatch):
+    monkeypatch.setattr(call_sites, "_reported", Counter())
+    log = storage.consensus_log
+    log.append(1, 1, None)
+    with storage.begin() as uow:
+        detached = uow.session.scalars(sa.select(LogEntry)).all()
+    log.group("a").append_many(detached)
+    assert "undefer" not in caplog.text
+    log.delete_range(1, 1)
+    log.append(1, 1, b"unrelated")
+    log.group("b").append_many(detached)
+    assert log.group("b").get(1).entry is None
+    assert "undefer" in caplog.text
