@@ -41,16 +41,19 @@ def _format_figures(report: Report) -> str:
     rows = [
         [
             "Durable heartbeats from 256 tasks, which the library batches",
-            f"**{1e6 / writes.wall_ours:,.0f} per second**",
-            f"{1e6 / writes.wall_baseline:,.0f} with a psycopg pool of the same size",
+            f"**{writes.throughput_ratio:.1f} times** the throughput of a psycopg pool of the same size",
+            f"{1e6 / writes.wall_ours:,.0f} per second",
         ],
         [
-            "Client CPU to read one message by id",
-            f"**{orm_read.cpu_ours:.0f} µs**",
-            f"{orm_read.cpu_baseline:,.0f} µs with SQLAlchemy's ORM, {plain_read.cpu_baseline:.0f} µs with psycopg",
+            "Reading one message by id",
+            (
+                f"**{orm_read.cpu_ratio:.2f} times** the client CPU of SQLAlchemy's ORM, "
+                f"and {plain_read.cpu_ratio:.1f} times that of psycopg"
+            ),
+            f"{orm_read.cpu_ours:.0f} µs",
         ],
     ]
-    return markdown.table(["Measurement", "mesh_storage", "Baseline"], rows, text_columns=3)
+    return markdown.table(["Task", "Ratio in the same run", "Result"], rows, text_columns=3)
 
 
 def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
@@ -78,7 +81,7 @@ def _format_losses(report: Report) -> str:
 
 def update_readme(text: str, report: Report, fleets: Sequence[Result]) -> str:
     """Return the text of the README with new figures."""
-    paragraphs = [_format_conditions(report, fleets), _format_losses(report)]
+    paragraphs = [_format_losses(report), _format_conditions(report, fleets)]
     wrapped = [textwrap.fill(paragraph, _LINE_LENGTH, break_on_hyphens=False) for paragraph in paragraphs]
     section = "\n\n".join([_format_figures(report), *wrapped])
     text, count = _SECTION.subn(lambda _: f"\n\n{section}\n\n", text)
