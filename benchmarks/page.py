@@ -257,7 +257,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("results", type=Path, nargs="?", default=RESULTS, help="default: benchmarks/results.json")
     parser.add_argument("--page", type=Path, nargs="+", default=PAGES, metavar="FILE", help="default: both pages")
     parser.add_argument(
-        "--merge", type=Path, metavar="FILE", help="first copy the measurements of a partial run into the results"
+        "--merge", type=Path, metavar="FILE", help="first copy the figures of a partial run into the results"
     )
     given = parser.parse_args(arguments)
     report = Report.from_json(given.results.read_text(encoding="utf-8"))
@@ -265,9 +265,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"{given.results} comes from a run with --quick, so its results are not meaningful")
     if given.merge is not None:
         partial_run = Report.from_json(given.merge.read_text(encoding="utf-8"))
-        if partial_run.quick or partial_run.failures or partial_run.comparisons:
-            parser.error(f"{given.merge} must come from a run without --quick, failures or comparisons with a baseline")
-        report.measurements |= partial_run.measurements
+        if partial_run.quick or partial_run.failures:
+            parser.error(f"{given.merge} must come from a run without --quick or failures")
+        report.merge(partial_run)
         given.results.write_text(report.json(), encoding="utf-8")
     problems = [f"{name} failed during the run" for name in report.failures]
     for page in given.page:

@@ -64,6 +64,14 @@ class Report:
             raise MissingResultError(name)
         return self.measurements[name]
 
+    def merge(self, partial_run: Report) -> None:
+        """Replace the results that a later run has measured again."""
+        comparisons = {(one.workload, one.baseline): one for one in (*self.comparisons, *partial_run.comparisons)}
+        self.comparisons = [*comparisons.values()]
+        self.measurements |= partial_run.measurements
+        self.growth = partial_run.growth or self.growth
+        self.node_listings |= partial_run.node_listings
+
     def comparison_text(self) -> str:
         """Format the comparisons and the single measurements as tables."""
         parts = [", ".join(f"{name} {value}" for name, value in self.machine.items())]

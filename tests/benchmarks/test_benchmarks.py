@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
 import os
@@ -125,6 +126,15 @@ def test_published_comparisons_match_a_complete_run() -> None:
     report = Report.from_json(page.RESULTS.read_text())
     assert (report.quick, report.failures) == (False, [])
     assert report.format_comparisons() in (ROOT / "benchmarks/README.md").read_text()
+
+
+def test_page_command_merges_a_partial_run(page_copy, tmp_path):
+    results = Path(shutil.copy(page.RESULTS, tmp_path))
+    expected = Report.from_json(results.read_text())
+    expected.comparisons[1] = dataclasses.replace(expected.comparisons[1], cpu_ratio=123.0)
+    (tmp_path / "partial.json").write_text(Report(comparisons=[expected.comparisons[1]]).json())
+    page.main([str(results), "--merge", str(tmp_path / "partial.json"), "--page", str(page_copy)])
+    assert Report.from_json(results.read_text()) == expected
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:
