@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mesh_storage._features.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
+from mesh_storage.models import Base
 from mesh_storage.models.table_names import EPOCH, LOG
 from mesh_storage.schema.triggers.library_tables import (
     BEGUN,
@@ -157,7 +158,8 @@ def define_log_function(table: str) -> str:
     An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
     table. The function for `nodes` also runs `_delete_ambiguous_state`.
     """
-    aggregate, key = WATCHED[table]
+    aggregate = WATCHED[table]
+    key = Base.metadata.tables[table].primary_key.columns[0].name
     draw = _draw_number("OLD.version")
     insert = f"INSERT INTO {{schema}}.{LOG} (number, aggregate, key) VALUES"
     touched = ""

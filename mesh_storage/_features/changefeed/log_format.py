@@ -3,28 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.base import Versioned
 
-
-class LoggedTable(NamedTuple):
-    """How the change log identifies the rows of a table."""
-
-    repository: str
-    key_column: str
-
-
-WATCHED: Mapping[str, LoggedTable] = {
-    aggregate.table_name: LoggedTable(aggregate.name, aggregate.model.__mapper__.primary_key[0].name)
+WATCHED: Mapping[str, str] = {
+    aggregate.table_name: aggregate.name
     for aggregate in AGGREGATES
     if aggregate.watched_since and issubclass(aggregate.model, Versioned)
 }
-"""The tables whose changes are logged."""
+"""Maps each table whose changes are logged to the name of its repository."""
 EXPIRING = ("mesh_state", "mesh_runtime_config")
 """The tables whose rows may expire."""
-EXPIRY = {table: f"{WATCHED[table].repository}.expiry" for table in EXPIRING}
+EXPIRY = {table: f"{WATCHED[table]}.expiry" for table in EXPIRING}
 """The names under which the change log records updates that change only a row's expiry time. Watchers ignore these
 updates, but caches must invalidate the row."""
 REPOSITORIES = tuple(aggregate.name for aggregate in AGGREGATES)
