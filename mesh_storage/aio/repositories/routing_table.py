@@ -63,7 +63,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     @idempotent
     async def put_many(self, routes: Mapping[str, JSON]) -> list[RoutingEntry]:
         """Store the routes to many destinations in one statement."""
-        return await self._put_many(routes)
+        return await self._put_many_by(self._statements.put_many, routes)
 
     @reads
     async def all(self, prefix: str = "") -> dict[str, JSON]:

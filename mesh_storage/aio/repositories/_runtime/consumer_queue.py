@@ -17,7 +17,7 @@ from mesh_storage._features.messaging.sql import settle as settle_sql
 from mesh_storage._features.messaging.types import Delivery
 from mesh_storage._postgres.types.timestamps import MAX_TIME
 from mesh_storage._util import clock
-from mesh_storage.aio._citus.shards import load_shard_map
+from mesh_storage.aio._citus.shards import is_single_server, load_shard_map
 from mesh_storage.aio.repositories._runtime.delivery_queue import AsyncDeliveryQueue
 
 _SUSPECT_FROM = 3
@@ -77,7 +77,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         Returns False if the lease on `following` was lost.
         """
         many_receivers = delivery.receiver != following.receiver
-        if delivery.key is not None or (many_receivers and not await self._is_single_server()):
+        if delivery.key is not None or (many_receivers and not await is_single_server(self._transaction)):
             self._transaction.require_transaction()
             await self.ack([delivery])
             return await self.attempt(following)
@@ -119,7 +119,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         distributed database the result is always `(True, None)`, because a claim there begins by checking for due
         deliveries anyway.
         """
-        if not await self._is_single_server():
+        if not await is_single_server(self._transaction):
             return True, None
         marks = self._get_marks()
         queue = queue_of(receivers)

@@ -71,5 +71,5 @@ class AsyncExpiringRepository(AsyncVersionedRepository[M]):
 
     async def _put_many_until(self, entries: Mapping[str, object], ttl: Duration | None) -> list[M]:
         if ttl is None:
-            return await self._put_many(entries)
+            return await self._put_many_by(self._statements.put_many, entries)
         return await self._put_many_by(self._statements.put_many_expiring, entries, ttl=check_ttl(ttl))
