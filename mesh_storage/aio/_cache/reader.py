@@ -15,7 +15,7 @@ from mesh_storage._features.cache.encoding import LAYOUT, Encoding
 from mesh_storage._features.cache.invalidation_sql import CHANGED_KEYS, SnapshotPosition, read_changes
 from mesh_storage._mapping.listeners import READS
 from mesh_storage._mapping.row_loader import M
-from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.options import READ_ONLY, TransactionOptions
 from mesh_storage._postgres.transaction.outage import LogThrottle
 from mesh_storage._util.clock import now
 from mesh_storage._util.durations import Duration, check_seconds
@@ -39,7 +39,6 @@ _RETRY_DELAY_S = 1.0
 _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
 # REPEATABLE READ makes the cached rows match the database snapshot that is recorded with them.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
-_READING = TransactionOptions(read_only=True)
 
 Load: TypeAlias = Callable[[AsyncTransaction, CachedRead], Awaitable[list[M]]]
 """A function that runs a read against the database."""
@@ -90,7 +89,7 @@ class AsyncReader:
         if self._pool.observer is not None:
             self._pool.observer.count_cache_lookup(f"{read.aggregate}.{read.call}", hit=entities is not None)
         if not may_share:
-            async with await self._pool.acquire(_READING) as transaction:
+            async with await self._pool.acquire(READ_ONLY) as transaction:
                 entities = await load(transaction, read)
                 await transaction.commit()
         return await self._load(read, encoding, load) if entities is None else entities
@@ -129,7 +128,7 @@ class AsyncReader:
     async def _load(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Read the objects from the database, store them in Redis and return them."""
         stores = self._entries.is_available
-        async with await self._pool.acquire(_FILLING if stores else _READING) as transaction:
+        async with await self._pool.acquire(_FILLING if stores else READ_ONLY) as transaction:
             position = await self._fetch_changes(transaction) if stores else None
             entities = await load(transaction, read)
         if position is None:

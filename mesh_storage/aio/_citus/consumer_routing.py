@@ -7,14 +7,13 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 from mesh_storage._citus.shard_map import Placement
 from mesh_storage._features.messaging.types import Delivery
-from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.options import READ_ONLY
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._citus.worker_monitor import AsyncWatchdog
 from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio._postgres.pool import AsyncPool
 
-_READING = TransactionOptions(read_only=True)
 _UNWATCHED = nullcontext()
 
 
@@ -72,7 +71,7 @@ class AsyncConsumerRouting:
     async def _refresh(self) -> None:
         shards = self._pool.shard_map
         if clock.now() >= self._pool.shard_map_expires_at:
-            async with await self._pool.acquire(_READING) as transaction:
+            async with await self._pool.acquire(READ_ONLY) as transaction:
                 shards = await load_shard_map(transaction)
         if shards is not None and shards.receivers.shards != self._placement.shards:
             self._placement = shards.receivers
