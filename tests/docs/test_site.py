@@ -101,3 +101,8 @@ def test_strict_docs_build_fails_on_broken_links_and_unlisted_pages(tmp_path: Pa
     assert "Aborted with 4 warnings in strict mode!" in said
     for named in ("nowhere.md", "#nothing", "none.svg", "unlisted.md"):
         assert named in said
+
+
+def test_docs_site_includes_its_stylesheet(site: Path) -> None:
+    assert (site / "site.css").is_file()
+    assert 'href="../site.css"' in (site / "reference/models.html").read_text()
