@@ -33,7 +33,7 @@ def test_get_and_find_return_complete_objects_usable_after_transaction_ends(stor
     key = key_of(kind, stored)
     with storage.unit_of_work(read_only=True) as uow:
         got, found = getattr(uow, kind).get(key), getattr(uow, kind).find(key)
-    assert vars(got) == vars(found) == {name: value for name, value in vars(stored).items() if name[0] != "_"}
+    assert vars(got) == vars(found) == vars(stored)
     name = f", name={got.name!r}" if kind == "nodes" else ""
     assert repr(got) == f"{type(got).__name__}({KINDS[kind][1]}={key!r}{name})"
     times = {value for name, value in vars(got).items() if name.startswith(("created", "updated"))}

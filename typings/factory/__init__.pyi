@@ -5,6 +5,7 @@ from typing import Any, Generic, TypeVar
 _T = TypeVar("_T")
 
 class Factory(Generic[_T]):
+    _meta: Any
     @classmethod
     def build(cls, **kwargs: Any) -> _T: ...
     @classmethod
