@@ -17,6 +17,8 @@ from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
 from mesh_storage.models.inspection import unlisted
 
+logger = logging.getLogger("mesh_storage")
+
 CHECK_TERM = validation.integer_check("LogEntry.term", 0)
 CHECK_INDEX = validation.integer_check("LogEntry.index", 1)
 
@@ -147,8 +149,9 @@ def restore_payloads(entries: list[Any], stored: list[LogEntry]) -> list[Any]:
     originals = {identify(entry): entry for entry in stored if isinstance(entry.entry, bytes | None)}
     restored = [originals.get(identify(entry), entry) if may_lack_payload(entry) else entry for entry in entries]
     if any(map(may_lack_payload, restored)) and is_first_report("unloaded_payload", site := find_call_site()):
-        logging.getLogger("mesh_storage").warning(
-            "a detached LogEntry is appended as null, but may be binary; read it with undefer(LogEntry.data)",
+        logger.warning(
+            "a detached LogEntry is appended as null at %s, but may be binary; read it with undefer(LogEntry.data)",
+            site,
             extra={"event": "unloaded_payload", "called_at": site},
         )
     return restored
