@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 import sqlalchemy as sa
 
-from mesh_storage import ConflictError, InvalidInputError, LogEntry
+from mesh_storage import ConflictError, LogEntry
 from mesh_storage._util import call_sites
 from mesh_storage.testing import LogEntryFactory
 from tests.support import both_apis
