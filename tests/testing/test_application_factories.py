@@ -185,3 +185,16 @@ def test_hook_changes_a_runtime_value_and_keeps_its_time(create, mesh_storage):
     past = datetime(2020, 1, 1, tzinfo=UTC)
     stored = mesh_storage.node_states.get(create(BusyFactory.create, updated_at=past, track_changes=False).node_id)
     assert (stored.state["load"], stored.updated_at) == (1, past)
+
+
+class MeshFactoryWithHook(MeshFactory):
+    hook = factory.PostGeneration(lambda *_: None)
+
+
+@pytest.mark.parametrize("mesh_factory", [MeshFactory, MeshFactoryWithHook])
+def test_merge_of_a_created_object_keeps_later_members(create, mesh_storage, mesh_factory):
+    mesh = create(mesh_factory.create, track_changes=False)
+    node = create(NodeFactory.create, mesh_id=mesh.id, track_changes=False)
+    with mesh_storage.begin() as uow:
+        uow.session.merge(mesh)
+    assert mesh_storage.nodes.get(node.id).mesh_id == mesh.id
