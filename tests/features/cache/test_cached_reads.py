@@ -129,6 +129,7 @@ CALLS: dict[str, Callable[[Any, dict[str, str]], Any]] = {
     "runtime_config.all wrong": lambda at, _: at.runtime_config.all(None),
     "routing_table.get": lambda at, _: at.routing_table.get("z"),
     "routing_table.find": lambda at, _: at.routing_table.find("none"),
+    "routing_table.all prefix": lambda at, _: [[*pair] for pair in at.routing_table.all("A").items()],
     "routing_table.all": lambda at, _: [[*pair] for pair in at.routing_table.all().items()],
 }
 
