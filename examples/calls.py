@@ -192,7 +192,7 @@ def state(uow: UnitOfWork) -> None:
     print({entry.key: entry.value for entry in uow.state.stream("jobs/")})
     (job,) = uow.state.list("jobs/", limit=1)
     job.value = b"paused"
-    uow.state.update(job)
+    entry = uow.state.update(job)
     uow.state.delete("jobs/7", if_version=entry.version)
     uow.state.delete_prefix("jobs/")
 

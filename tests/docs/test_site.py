@@ -60,6 +60,7 @@ def test_api_reference_covers_every_public_name_and_method(package: ModuleType) 
 
 
 @pytest.mark.heavy
+@pytest.mark.guarantee(name="manual")
 def test_api_reference_examples_run(redis_url: str, tmp_path: Path) -> None:
     status, said = run("python", ROOT / "examples/calls.py", cwd=tmp_path, REDIS_URL=redis_url)
     assert status == 0, said
