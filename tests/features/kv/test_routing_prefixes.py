@@ -12,7 +12,11 @@ from tests.support.processes import eventually
 
 storage = both_apis.storage
 
-WAITING = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+# Citus locks a table on each server in the order of their addresses, so the wait may be on a worker.
+WAITING = """
+    SELECT FROM pg_stat_activity WHERE datname = current_database()
+    AND (wait_event_type = 'Lock' OR wait_event_type = 'Extension' AND query LIKE 'LOCK TABLE%')
+"""
 
 
 def test_calls_with_a_prefix_leave_other_keys_alone(storage):
