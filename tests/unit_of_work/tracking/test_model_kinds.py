@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.ext.mutable import MutableDict
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from mesh_storage import Node, Route
 from mesh_storage._mapping.session_path import session_tracker
@@ -36,13 +36,20 @@ class Camera(Device):
     __tablename__ = "cameras"
     id: Mapped[int] = mapped_column(sa.ForeignKey(Device.id), primary_key=True)
     pixels: Mapped[int]
+    lenses: Mapped[list[Lens]] = relationship(cascade="all")
     __mapper_args__ = {"polymorphic_identity": "camera"}  # noqa: RUF012
+
+
+class Lens(Base):
+    __tablename__ = "lenses"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    camera_id: Mapped[int | None] = mapped_column(sa.ForeignKey("cameras.id", ondelete="SET NULL"))
 
 
 @pytest.fixture
 def devices(storage, url, raw):
     migrate(url, lambda op: Base.metadata.create_all(op.get_bind()))
-    raw.execute("DELETE FROM cameras; DELETE FROM devices")
+    raw.execute("DELETE FROM lenses; DELETE FROM cameras; DELETE FROM devices")
     return storage.repository(Device)
 
 
@@ -52,6 +59,16 @@ def test_object_that_was_read_through_its_base_class_can_be_pickled(storage, dev
     with storage.begin(track_changes=track_changes) as uow:
         camera = uow.repository(Device).get(1)
     assert pickle.loads(pickle.dumps(camera)).pixels == 8  # noqa: S301
+
+
+@pytest.mark.usefixtures("devices")
+@pytest.mark.parametrize("call", ["delete", "delete_many"])
+def test_delete_after_a_commit_follows_no_cascade_by_default(storage, call):
+    with storage.begin(track_changes=True) as uow:
+        camera = uow.repository(Camera).add(Camera(id=1, pixels=8, lenses=[Lens()]))
+        uow.commit()
+        getattr(uow.repository(Camera), call)(camera if call == "delete" else Camera.pixels == 8)
+    assert [lens.camera_id for lens in storage.repository(Lens).list()] == [None]
 
 
 def test_flush_skips_flat_mutable_values_but_stores_nested_changes(storage, devices, monkeypatch):

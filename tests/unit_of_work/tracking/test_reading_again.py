@@ -186,3 +186,18 @@ def test_commit_keeps_a_member_that_another_client_has_moved_in(storage, raw):
         rack = uow.repository(Rack).get(3, load=[Rack.units])
         rack.name = "changed"
     assert (list_ids(rack.units), unit.rack_id) == ([1, 4], 3)
+
+
+@pytest.mark.parametrize("call", ["delete", "delete_all", "orphan"])
+def test_cascade_after_a_commit_spares_a_member_that_another_client_has_moved(storage, raw, call):
+    if call == "delete_all" and not hasattr(sa.orm.Session, call):
+        pytest.skip("needs SQLAlchemy 2.1")
+    with storage.begin(track_changes=True) as uow:
+        site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
+        uow.commit()
+        raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
+        if call == "orphan":
+            uow.repository(Site).get(1).racks.clear()
+        else:
+            getattr(uow.session, call)(site if call == "delete" else iter([site]))
+    assert list_ids(storage.repository(Unit).list()) == [1, 4]

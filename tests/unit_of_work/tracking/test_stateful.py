@@ -528,6 +528,22 @@ class SessionHabits(Habits):
             side.get(Rack, key, Rack.site).site.name += "!"
         self.read()
 
+    @precondition(lambda self: not self.ours.savepoints and self.ours.list_objects(Rack))
+    @rule(source=choices, destination=choices, as_orphan=st.booleans())
+    def delete_after_another_client_has_moved_units(self, source, destination, as_orphan):
+        self.commit(reads_again=False)
+        for side, database in zip(self.sides, self.databases, strict=True):
+            former, site = side.choose(Rack, source)
+            rack, _ = side.choose(Rack, destination)
+            database.execute("UPDATE units SET rack_id = %s WHERE rack_id = %s", [rack.id, former.id])
+            if side is not self.ours:
+                side.forget()
+            if as_orphan:
+                site.racks.remove(former)
+            else:
+                side.session.delete(site)
+        self.read()
+
     @precondition(lambda self: not self.ours.savepoints)
     @rule()
     def begin_with_a_savepoint_that_fails(self):
@@ -551,7 +567,7 @@ def other_url(mesh_storage_databases):
 
 
 @pytest.mark.heavy
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(0 if "STATEFUL_EXAMPLES" in os.environ else 1200)
 @pytest.mark.parametrize("mode", ["default", "tracked", "tracked with listeners"])
 @pytest.mark.parametrize(
     ("api", "examples"),
