@@ -50,6 +50,11 @@ class TableStatements(Generic[M]):
             plan=Plan.PAGE,
             limit="integer",
         )
+        self.slice = self._build_slice(f"{rows} > '' ORDER BY {key.name}")
+
+    def _build_slice(self, in_order: str) -> Statement:
+        sql = f"SELECT {self.columns} {in_order} LIMIT :limit OFFSET :offset"
+        return Statement(sql, plan=Plan.LISTING, limit="integer", offset="bigint")
 
     @cached_property
     def load(self) -> Loader[M]:

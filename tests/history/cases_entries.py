@@ -18,6 +18,7 @@ def list_common(name, table, value, keys=lambda rows: rows.keys):
         Case(f"{name}.page after", lambda repo, rows: repo.page(after=make_cursor(keys(rows)[0]), limit=5), 5),
         Case(f"{name}.stream", lambda repo, _: read_two_batches(repo.stream), 10),
         Case(f"{name}.list", lambda repo, _: repo.list(limit=5), 5),
+        Case(f"{name}.list with an offset", lambda repo, _: repo.list(limit=5, offset=5), 10),
         Case(f"{name}.update", lambda repo, rows: repo.update(repo.get(keys(rows)[0])), 2),
         Case(f"{name}.delete", lambda repo, rows: repo.delete(keys(rows)[0])),
         Case(f"{name}.put", lambda repo, rows: repo.put(keys(rows)[0], value)),

@@ -29,6 +29,7 @@ class VersionedEntries(KeyValueStatements[M]):
         self.in_range = f'FROM {table} WHERE {key} COLLATE "C" >= :start AND {key} COLLATE "C" < :stop AND {is_live}'
         in_order = f'{self.in_range} ORDER BY {key} COLLATE "C"'
         self.page_range = Statement(f"SELECT {self.columns} {in_order} LIMIT :limit", plan=Plan.PAGE, limit="integer")
+        self.slice_range = self._build_slice(in_order)
         self.all = Statement(f"SELECT {key}, {value} {in_order}", plan=Plan.LISTING)
         self.count_range = Statement(f"SELECT count(*) {self.in_range}", plan=Plan.LISTING)
         self.delete_range = Statement(f"DELETE {self.in_range}", plan=Plan.LISTING)

@@ -10,7 +10,6 @@ from mesh_storage._features.kv.sql import ROUTING_TABLE
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_by_key
 from mesh_storage._postgres.statement import Plan, Statement
-from mesh_storage.aio.repositories._runtime.base import AsyncPaginator
 from mesh_storage.aio.repositories._runtime.kv_versioned import AsyncVersionedRepository
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON, RoutingEntry
@@ -52,6 +51,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     """The repository of the routing table."""
 
     _statements = ROUTING_TABLE
+    _uses_database_collation = True  # The cursors of earlier releases refer to that order.
 
     @autocommits
     @idempotent
@@ -111,7 +111,3 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
             if await transaction.execute(_LOCK_PREFIX, {"prefix": prefix}):
                 return
         await transaction.execute(_LOCK)
-
-    def _by_prefix(self, prefix: str) -> AsyncPaginator[RoutingEntry]:
-        """List the whole table in the database's collation, to which the cursors of earlier releases refer."""
-        return self._by_key() if prefix == "" else super()._by_prefix(prefix)

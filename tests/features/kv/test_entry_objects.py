@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections import Counter
 
 import pytest
@@ -46,6 +47,26 @@ def test_messages_list_takes_the_filters_of_stream(storage):
     )
     assert [message.id for message in storage.messages.list(to_node="b", newest_first=True, limit=2)] == ["4", "2"]
     assert [message.id for message in storage.messages.list(Message.id != "4", since=3)] == ["3", "5"]
+    assert [message.id for message in storage.messages.list(to_node="b", newest_first=True, offset=1)] == ["2", "0"]
+
+
+@pytest.mark.parametrize("name", ["state", "routing_table", "node_states", "messages"])
+def test_list_does_not_fetch_the_rows_that_it_skips(storage, name):
+    repository = getattr(storage, name)
+    keys = [*map(str, range(50))]
+    value = b"x" * 200_000
+    if name == "messages":
+        repository.store_many(Message(id=key, from_node="a", to_node="b", content=value) for key in keys)
+    else:
+        repository.put_many(dict.fromkeys(keys, value if name == "state" else value.decode()))
+    repository.list(offset=49)  # The first call imports modules and builds statements.
+    tracemalloc.start()
+    try:
+        assert len(repository.list(offset=49)) == 1
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 20 * len(value)
 
 
 @each_repository

@@ -22,6 +22,8 @@ class AsyncVersionedRepository(AsyncEntryRepository[M]):
     """A repository of entries with a row version. The keys of a prefix sort in code point order."""
 
     _statements: VersionedEntries[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
+    _uses_database_collation = False
+    """Whether a listing without a prefix sorts in the database's collation instead."""
 
     @reads
     async def page(self, prefix: str = "", *, after: str | None = None, limit: int = 100) -> Page[M]:
@@ -41,7 +43,9 @@ class AsyncVersionedRepository(AsyncEntryRepository[M]):
     @reads
     async def list(self, prefix: str = "", *, limit: int | None = None, offset: int = 0) -> builtins.list[M]:
         """Return all entries whose key starts with `prefix`, or at most `limit` of them after the first `offset`."""
-        return await self._by_prefix(prefix).fetch_list(limit, offset)
+        if prefix == "" and self._uses_database_collation:
+            return await self._fetch_slice(self._statements.slice, limit, offset)
+        return await self._fetch_slice(self._statements.slice_range, limit, offset, **key_range(prefix))
 
     @autocommits
     async def delete_prefix(self, prefix: str) -> int:
@@ -73,6 +77,8 @@ class AsyncVersionedRepository(AsyncEntryRepository[M]):
         return values_by_key(await self._transaction.fetch_all(self._statements.all, key_range(prefix)))
 
     def _by_prefix(self, prefix: str) -> AsyncPaginator[M]:
+        if prefix == "" and self._uses_database_collation:
+            return self._by_key()
         whole = key_range(prefix)
 
         async def fetch(after: Position | None, limit: int) -> list[Row]:
