@@ -325,6 +325,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
                 states = await AsyncRuntimeReader(self._transaction, model_of(NodeState)).get_many(keys)
             else:
                 states = _joined_states(self._model, rows)
+            if (watcher := self._transaction.watcher) is not None:
+                watcher.watch_runtime(states.values(), "node_id")
             for node in nodes:
                 yield node, _latest(states.get(node.id), states.get(node.name))
 

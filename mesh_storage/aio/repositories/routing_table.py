@@ -86,8 +86,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
         if prefix and (outside := [key for key in arrays["key"] if not key.startswith(prefix)]):
             message = f"the destination {outside[0]!r} does not start with {prefix!r}; include the prefix in each key"
             raise InvalidInputError(message, field="routes")
-        transaction.require_no_snapshot()
-        self._note_copied(routes.values())
+        self._note_write(routes)
         await self._lock(prefix)
         await transaction.execute(
             _DELETE_OTHERS_IN_RANGE if prefix else _DELETE_OTHERS, {"kept": arrays["key"], **bounds}
@@ -105,6 +104,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
 
     async def _lock(self, prefix: str) -> None:
         transaction = self._transaction
+        transaction.require_no_snapshot()
         # A query for locks would take the snapshot before it waits, whereas LOCK TABLE takes none.
         if prefix and not transaction.options.has_snapshot:
             await transaction.execute(_LOCK_AS_WRITER)

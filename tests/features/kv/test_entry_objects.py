@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from mesh_storage import ConflictError, InvalidInputError, Message, Node, NotFoundError
+from mesh_storage import ConfigEntry, ConflictError, InvalidInputError, Message, Node, NotFoundError
 from mesh_storage._util import call_sites
 from tests.support import both_apis
 
@@ -162,10 +162,11 @@ def test_commit_reports_only_an_in_place_edit_that_is_not_stored(storage, events
     assert storage.runtime_config.get("key").value == {"count": 2}
 
 
-def test_message_can_supply_the_content_of_a_new_one(storage, events):
+@pytest.mark.parametrize("criteria", [[], [Message.id == "1"]])
+def test_message_can_supply_the_content_of_a_new_one(storage, events, criteria):
     storage.messages.store(Message(id="1", from_node="a", to_node="b", content=b"a"))
     with storage.begin() as uow:
-        message = uow.messages.get("1")
+        (message,) = uow.messages.list(*criteria)
         message.content += b"b"
         uow.messages.send(Message(id="2", from_node="b", to_node="c", content=message.content))
     assert events() == []
@@ -186,3 +187,82 @@ def test_update_refuses_a_changed_key(storage):
     entry.node_id = "b"
     with pytest.raises(InvalidInputError, match="node_id was changed"):
         storage.node_states.update(entry)
+
+
+def test_update_refuses_an_entry_without_a_value(storage):
+    storage.runtime_config.put("key", 1)
+    with pytest.raises(InvalidInputError, match="value is neither loaded nor set"):
+        storage.runtime_config.update(ConfigEntry(key="key"))
+    assert storage.runtime_config.value("key") == 1
+
+
+def edit_after_put(states, entry):
+    states.put("key", entry.state)
+    entry.state["count"] += 1
+
+
+def update_the_copy(states, entry):
+    copy = states.put("other", entry.state)
+    copy.state = {}
+    states.update(copy)
+
+
+def put_many_others(states, _entry):
+    states.put_many(dict.fromkeys(map(str, range(1001)), 0))
+
+
+def copy_among_many_others(states, entry):
+    put_many_others(states, entry)
+    states.put("other", entry.state)
+    put_many_others(states, entry)
+
+
+# Each case has what a program does after it has edited an entry, and whether an edit is then lost.
+AFTER_AN_EDIT = {
+    "heartbeat": (lambda states, _: states.merge("key", {"load": 1}), True),
+    "edit after put": (edit_after_put, True),
+    "many other entries": (put_many_others, True),
+    "copy among many other entries": (copy_among_many_others, False),
+    "derived value": (lambda states, entry: states.put("key", {**entry.state, "load": 1}), False),
+    "derived patch": (lambda states, entry: states.merge_many({"key": {**entry.state, "load": 1}}), False),
+    "patch for another node": (lambda states, entry: states.merge("other", entry.state), False),
+    "update of the copy": (update_the_copy, False),
+}
+
+
+@pytest.mark.parametrize("case", AFTER_AN_EDIT)
+def test_write_accepts_only_the_edit_that_may_have_supplied_its_value(storage, events, case):
+    proceed, is_lost = AFTER_AN_EDIT[case]
+    storage.node_states.put_many({"key": {"count": 0}, "other": {"load": 0}})
+    with storage.begin() as uow:
+        entry = uow.node_states.get("key")
+        entry.state["count"] += 1
+        proceed(uow.node_states, entry)
+    assert events() == (["unsaved_changes"] if is_lost else [])
+
+
+def test_edit_that_a_conditional_put_has_rejected_is_not_reported(storage, events):
+    storage.state.put("key", b"old")
+    with storage.begin() as uow:
+        entry = uow.state.get("key")
+        entry.value = b"new"
+        with pytest.raises(ConflictError):
+            uow.state.put("key", entry.value, if_version=entry.version + 1)
+    assert events() == []
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_edit_of_a_state_that_was_listed_with_its_node_is_reported(storage, events, track_changes):
+    storage.node_states.put(storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1")).id, {})
+    with storage.begin(track_changes=track_changes) as uow:
+        for _, entry in uow.nodes.with_state():
+            entry.state["load"] = 1
+    assert events() == ["unsaved_changes"]
+
+
+def test_message_of_an_extended_receipt_counts_as_claimed(storage, events):
+    storage.messages.send(Message(id="1", from_node="a", to_node="b", content=b""))
+    (claimed,) = storage.messages.claim("b")
+    (extended,) = storage.messages.extend(claimed.receipt, 60, receiver="b")
+    storage.messages.send(extended.message, receivers=["c"])
+    assert events() == ["not_forwarded"]

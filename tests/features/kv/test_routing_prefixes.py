@@ -80,3 +80,13 @@ def test_deletion_waits_for_all_replacements_of_a_transaction(storage, raw, firs
         assert eventually(lambda: deleted.done() or bool(raw.execute(WAITING).fetchall()))
         uow.routing_table.replace_all({"a/1": 1, "a/2": 2}, prefix="a/")
     assert deleted.result() == 2
+
+
+def test_deletion_refuses_a_snapshot_that_could_miss_a_replacement(storage):
+    storage.routing_table.put("a/1", 1)
+    with storage.begin(isolation="repeatable read") as uow:
+        uow.routing_table.count()
+        storage.routing_table.replace_all({"a/1": 1, "a/2": 2}, prefix="a/")
+        with pytest.raises(InvalidInputError, match="must be the first call"):
+            uow.routing_table.delete_prefix("a/")
+    assert storage.run(lambda uow: uow.routing_table.delete_prefix("a/"), isolation="repeatable read") == 2

@@ -1,0 +1,55 @@
+"""Recognize the runtime objects that a program has edited only to pass their values to a call such as `put`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from mesh_storage._mapping.mutation_tracking import fingerprint
+from mesh_storage.models.inspection import attribute_names
+from mesh_storage.models.runtime import RUNTIME_MODELS, Message
+
+RowKey = tuple[type, object]
+"""A model and a primary key."""
+
+
+class Write(NamedTuple):
+    """The arguments of a call that writes runtime rows."""
+
+    model: type
+    values: Mapping[str, object]
+    """The value or the message content for each key."""
+    watched: int
+    """The number of objects that were watched before the call. Only these can have supplied a value."""
+
+
+def find_reused(watched: Iterable[Any], writes: Sequence[Write], last_reads: Mapping[RowKey, Any]) -> Iterator[Any]:
+    """Yield the runtime objects whose key or value a later call has written.
+
+    For an object in `last_reads`, a write of its own key does not count, because that call has already dismissed the
+    edits that preceded it.
+    """
+    by_key: dict[RowKey, int] = {}
+    by_value = defaultdict[int, dict[RowKey, int]](dict)
+    for write in writes:
+        for key, value in write.values.items():
+            by_key[write.model, key] = by_value[_hash(value)][write.model, key] = write.watched
+    for position, entity in enumerate(watched):
+        if isinstance(entity, RUNTIME_MODELS):
+            model: type = type(entity)
+            key_name, value_name, *_ = attribute_names(model)
+            own = model, str(vars(entity).get(key_name))
+            copies = by_value[_hash(vars(entity).get("content" if model is Message else value_name))]
+            is_replaced = last_reads.get(own) is not entity and by_key.get(own, 0) > position
+            if is_replaced or any(row != own and count > position for row, count in reversed(copies.items())):
+                yield entity
+
+
+def is_merged(state: Any, patch: Any) -> bool:
+    """Return whether a patch may come from an edited node state, because the two have an item in common."""
+    return not hasattr(state, "items") or any(item in state.items() for item in patch.items())
+
+
+def _hash(value: object) -> int:
+    return hash(bytes(value) if isinstance(value, (bytes, bytearray)) else fingerprint(value))
