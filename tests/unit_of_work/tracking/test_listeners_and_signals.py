@@ -52,6 +52,46 @@ def test_tenant_outlasts_a_savepoint_that_fails_first(storage, listen, track_cha
         assert uow.session.scalar(sa.text("SHOW app.tenant")) == "red"
 
 
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_first_savepoint_may_select_the_tenant(storage, listen, track_changes):
+    def select_tenant(session, _transaction, connection):
+        connection.execute(sa.select(sa.func.set_config("app.tenant", session.info["tenant"], True)))
+
+    listen(Session, "after_begin", select_tenant)
+    with storage.begin(track_changes=track_changes) as uow:
+        with suppress(Undo), uow.savepoint():
+            uow.session.info["tenant"] = "red"
+            uow.repository(Site).get(1)
+            raise Undo
+        assert uow.session.scalar(sa.text("SHOW app.tenant")) == "red"
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_runtime_repository_keeps_the_role_after_a_savepoint_that_fails_first(storage, listen, track_changes):
+    listen(Session, "after_begin", lambda *event: event[2].exec_driver_sql("SET LOCAL ROLE pg_read_all_data"))
+    with storage.unit_of_work(track_changes=track_changes) as uow:
+        with suppress(Undo), uow.savepoint():
+            uow.repository(Site).get(1)
+            raise Undo
+        with pytest.raises(MeshStorageError) as raised:
+            uow.state.put("key", b"")
+    assert raised.value.sqlstate == "42501"
+
+
+@pytest.mark.parametrize("error", [Undo, MeshStorageError])
+def test_transaction_fails_if_its_tenant_cannot_be_selected_again(storage, listen, error):
+    def refuse(*_):
+        raise error("no tenant")
+
+    with storage.unit_of_work(track_changes=True) as uow:
+        with suppress(Undo), uow.savepoint():
+            uow.repository(Site).get(1)
+            listen(Session, "after_begin", refuse)
+            raise Undo
+        with pytest.raises(MeshStorageError):
+            uow.repository(Site).list()
+
+
 @pytest.mark.parametrize("name", ["before_flush", "after_flush", "before_commit"])
 def test_commit_raises_the_exception_of_a_session_listener(storage, listen, name):
     with pytest.raises(Undo), storage.begin(track_changes=True) as uow:
