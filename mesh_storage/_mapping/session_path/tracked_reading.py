@@ -102,11 +102,20 @@ class TrackedReader(Reader[M]):
         for state, link in requested:  # A member that another client has moved here still has its former foreign key.
             if link.uselist and not state.modified and (members := list_members([(state, link)]) - new):
                 self._renew(members - {*map(instance_state, list_joined(state.dict, link))})
-        old = {*tracked.list_unfiltered(roots & tracked.with_old_relationships)} - requested
-        tracked.with_old_relationships -= roots
-        tracked.reload(old)
-        if tracked.outdated:
-            self._renew(list_members([*old, *list_loaded(new)]) & tracked.outdated)
+        if tracked.outdated or tracked.with_old_relationships:
+            self._refresh_aggregates(roots, requested, {*list_loaded(new)})
+
+    def _refresh_aggregates(self, roots: set[_State], requested: set[Loaded], fresh: set[Loaded]) -> None:
+        """Read the related objects from before the last commit again, at any depth."""
+        tracked = self.tracked
+        self._renew(list_members(fresh) & tracked.outdated)
+        level = roots | list_members(filter(_leads_into_aggregate, requested | fresh))
+        while level := level & tracked.with_old_relationships:
+            old = {*tracked.list_unfiltered(level)} - requested
+            tracked.with_old_relationships -= level
+            tracked.reload(old)
+            self._renew(list_members(old) & tracked.outdated)
+            level = list_members(filter(_leads_into_aggregate, old))
 
     def _select_again(self, states: set[_State]) -> Any:
         found = self.model.entities.where(self.model.has_any_key([state.identity or () for state in states]))
@@ -132,3 +141,9 @@ class TrackedReader(Reader[M]):
 
     def _list_options(self) -> list[Any]:
         return [*map(load_whole, self.load)]
+
+
+def _leads_into_aggregate(loaded: Loaded) -> bool:
+    """Exclude a lazy parent. Otherwise, a loop that reads a child and commits would reload all siblings each time."""
+    _, link = loaded
+    return link.direction is orm.ONETOMANY or link.lazy in ("joined", "selectin", "subquery", "immediate", False)

@@ -44,6 +44,8 @@ class Lens(Base):
     __tablename__ = "lenses"
     id: Mapped[int] = mapped_column(primary_key=True)
     camera_id: Mapped[int | None] = mapped_column(sa.ForeignKey("cameras.id", ondelete="SET NULL"))
+    version: Mapped[int] = mapped_column()
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
 
 
 @pytest.fixture
@@ -69,6 +71,16 @@ def test_delete_after_a_commit_follows_no_cascade_by_default(storage, call):
         uow.commit()
         getattr(uow.repository(Camera), call)(camera if call == "delete" else Camera.pixels == 8)
     assert [lens.camera_id for lens in storage.repository(Lens).list()] == [None]
+
+
+@pytest.mark.usefixtures("devices")
+def test_cascading_delete_checks_no_version_of_a_child(storage, raw):
+    storage.repository(Camera).add(Camera(id=1, pixels=8, lenses=[Lens()]))
+    with storage.begin(track_changes=True) as uow:
+        camera = uow.repository(Camera).get(1, load=[Camera.lenses])
+        raw.execute("UPDATE lenses SET version = version + 1")
+        uow.repository(Camera).delete(camera, cascade=True)
+    assert storage.repository(Lens).count() == 0
 
 
 def test_flush_skips_flat_mutable_values_but_stores_nested_changes(storage, devices, monkeypatch):

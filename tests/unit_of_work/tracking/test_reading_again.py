@@ -201,3 +201,25 @@ def test_cascade_after_a_commit_spares_a_member_that_another_client_has_moved(st
         else:
             getattr(uow.session, call)(site if call == "delete" else iter([site]))
     assert list_ids(storage.repository(Unit).list()) == [1, 4]
+
+
+@pytest.mark.parametrize("load", [[], [Site.racks]])
+def test_read_after_a_commit_refreshes_grandchildren(storage, raw, load):
+    with storage.begin(track_changes=True) as uow:
+        site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
+        uow.commit()
+        raw.execute("UPDATE units SET name = 'theirs'")
+        assert uow.repository(Site).get(1, load=load) is site
+        site.racks[0].units[0].name += ", ours"
+    assert storage.repository(Unit).get(1).name == "theirs, ours"
+
+
+def test_collection_forgets_what_it_has_loaded_in_a_failed_savepoint(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        with suppress(Undo), uow.savepoint():
+            uow.repository(Unit).update_many(Unit.id == 3, values={"rack_id": 1})
+            uow.repository(Unit).delete_many(Unit.id == 1)
+            assert list_ids(uow.repository(Rack).get(1, load=[Rack.units]).units) == [2, 3]
+            raise Undo
+        assert list_ids(rack.units) == [1, 2]
