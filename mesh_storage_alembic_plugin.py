@@ -1,7 +1,7 @@
 """The Alembic plugin of mesh_storage, which admits one thread at a time to Alembic, and filters autogenerate.
 
 Alembic's `context` and `op` are global. A command replaces them before its `env.py` runs, so a lock in `env.py` is too
-late. Alembic loads this module in every process, so it is outside the package, and does not import it.
+late. Alembic loads this module in every process, so it is outside the package, and never the first to import it.
 """
 
 import os
@@ -83,8 +83,10 @@ def _install_filter(plugins: Any) -> None:
     populate = plugins.populate_autogenerate_priority_dispatch
 
     def populate_with_filter(comparators: Any, *args: Any, **kwargs: Any) -> None:
-        if hook := getattr(sys.modules.get("mesh_storage.models.alembic_hooks"), "filter_comparison", None):
-            comparators.dispatch_for("autogenerate", qualifier="postgresql")(hook)
+        if sys.modules.get("mesh_storage"):  # It imports its models lazily, and `env.py` may only need `Settings`.
+            from mesh_storage.models.alembic_hooks import filter_comparison
+
+            comparators.dispatch_for("autogenerate", qualifier="postgresql")(filter_comparison)
         populate(comparators, *args, **kwargs)
 
     plugins.populate_autogenerate_priority_dispatch = staticmethod(populate_with_filter)
