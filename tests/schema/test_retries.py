@@ -33,6 +33,12 @@ FIRST, SECOND, THIRD = (f"op.execute({statement!r})" for statement in SQL)
 RAW = [f"driver.cursor().execute({statement!r})" for statement in SQL]
 BLOCK = "with op.get_context().autocommit_block():"
 COMMIT = "op.execute('COMMIT')"
+
+
+def ignoring(line):
+    return ["try:", f"    with op.get_bind().begin_nested(): {line}", "except Exception: pass"]
+
+
 # Each case has the lines of a revision, and the steps at which a lock must lead to a successful retry.
 REVISIONS = {
     "no commit": ([FIRST, SECOND, THIRD], "123"),
@@ -70,6 +76,24 @@ REVISIONS = {
     "transaction in a block": ([f"{BLOCK} {FIRST}; op.execute('BEGIN'); {SECOND}; {THIRD}; {COMMIT}"], "123"),
     "DO": ([f"{BLOCK} op.execute('DO $$ BEGIN {'; COMMIT; '.join(SQL)}; END $$')"], ""),
     "quotes": ([f"""{BLOCK} op.execute("SELECT $$'$$; {"; COMMIT; ".join(SQL)}; SELECT $$'$$")"""], ""),
+    "ignored error": ([FIRST, *ignoring(SECOND), THIRD], "123"),
+    "ignored error after a read": ([FIRST, COMMIT, "op.execute('TABLE probes')", *ignoring(SECOND), THIRD], "1"),
+    "ignored error of one row": (
+        [line for key in (1, 2, 3) for line in ignoring(f"bind.exec_driver_sql('{SQL[0][:-1]}%s', ({key},))")],
+        "123",
+    ),
+    "wrapped error": ([FIRST, f"try: {SECOND}", "except Exception as error: raise OSError from error", THIRD], "123"),
+    "finally": ([FIRST, f"try: {SECOND}", f"finally: {THIRD}"], "123"),
+    "server-side cursor": (
+        [
+            FIRST,
+            COMMIT,
+            "bind.scalar(sa.text('SELECT * FROM probes FOR UPDATE').execution_options(yield_per=5))",
+            SECOND,
+            THIRD,
+        ],
+        "1",
+    ),
     "second connection": (
         [f"with bind.engine.begin() as other: other.exec_driver_sql({SQL[0]!r})", SECOND, THIRD],
         "",
@@ -140,7 +164,7 @@ WAYS_IN = {
     "url": REVISIONS,
     "connection": ("no commit", "COMMIT", "only the driver", "transaction in a block"),
     "async": ("no commit", "driver between statements", "autocommit block"),
-    "transaction": ("no commit", "COMMIT", "script", "driver", "connection"),
+    "transaction": ("no commit", "COMMIT", "script", "driver", "connection", "ignored error"),
 }
 
 
@@ -148,8 +172,8 @@ WAYS_IN = {
 def test_lock_at_any_step_applies_nothing_twice(url, tmp_path, caplog, case, way_in):
     lines, retried = REVISIONS[case]
     if way_in == "transaction":
-        retried = "123" if case == "no commit" else "1"
-        lines = ["op.execute('SET lock_timeout = 10')", *lines]
+        retried = "123" if case in ("no commit", "ignored error") else "1"
+        lines = [f"op.execute({lock_timeouts.build_set_statement()!r})", *lines]
     ours = Environment(tmp_path / "ours")
     plain = Environment(tmp_path / "plain")
     for environment in (ours, plain):
@@ -190,6 +214,29 @@ def test_revision_whose_deferred_constraint_waits_is_retried(url, tmp_path):
     with lock_step(url, 2):
         environment.upgrade(url)
     assert (count_runs(url), rows(url, "TABLE samples")) == ([1, 0, 0], [(2,)])
+
+
+@pytest.mark.parametrize(
+    "attempt", ["op.execute('TABLE probes FOR UPDATE NOWAIT')", f"op.execute('SET LOCAL lock_timeout = 1'); {SECOND}"]
+)
+def test_revision_may_skip_a_lock_for_which_it_has_chosen_not_to_wait(url, tmp_path, caplog, attempt):
+    environment = Environment(tmp_path)
+    environment.revise("\n    ".join([FIRST, *ignoring(attempt)]))
+    with lock_step(url, 2):
+        environment.upgrade(url)
+    assert count_runs(url) == [1, 0, 0]
+    assert "retrying" not in caplog.text
+
+
+def test_retry_keeps_the_session_of_earlier_revisions(url, tmp_path):
+    environment = Environment(tmp_path)
+    environment.revise("op.execute('SET app.runs = 7; CREATE TEMP TABLE chosen AS SELECT 2')")
+    environment.revise(
+        "op.execute(\"UPDATE probes SET runs = current_setting('app.runs')::int WHERE id = (TABLE chosen)\")"
+    )
+    with lock_step(url, 2):
+        environment.upgrade(url)
+    assert count_runs(url) == [0, 7, 0]
 
 
 def test_retry_keeps_a_relative_target(url, tmp_path):

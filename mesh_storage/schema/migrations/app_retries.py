@@ -25,7 +25,7 @@ from psycopg.pq import TransactionStatus
 
 from mesh_storage._adapters.psycopg import observing_requests
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema.migrations import app_lock_timeouts, lock_timeouts, runner
+from mesh_storage.schema.migrations import app_caught_timeouts, app_lock_timeouts, lock_timeouts, runner
 
 logger = logging.getLogger("mesh_storage")
 
@@ -83,7 +83,7 @@ class RetryGuard:
             self._calls = [self._set_mark]
         if app_lock_timeouts.may_undo_settings(statement):
             self._mark = None
-        calls = self._calls
+        calls = None if hasattr(cursor, "name") else self._calls  # A server-side cursor can execute only queries.
         try:
             if calls is not None:
                 calls.append(methodcaller(method, statement, *deepcopy(parameters)))  # The revision may reuse them.
@@ -172,11 +172,7 @@ _guard: ContextVar[RetryGuard | None] = ContextVar("guard", default=None)
 @contextmanager
 def guarding(connection: sqlalchemy.Connection, *, is_retry: bool) -> Generator[RetryGuard]:
     """Let a lock timeout leave the block only if the caller may run the current revision again."""
-    # These listeners need an engine, not a connection. They stay, because other threads may be calling them.
-    if connection.engine not in _engines:  # `event.contains` can mistake an engine for a collected one.
-        _engines.add(connection.engine)
-        for event, listener in _LISTENERS.items():
-            sqlalchemy.event.listen(connection.engine, event, listener)
+    _listen(connection.engine)
     guard = RetryGuard(connection, is_retry=is_retry)
     token = _guard.set(guard)
     sqlalchemy.event.listen(connection, "begin", _set_lock_timeout)
@@ -195,6 +191,7 @@ def guarding(connection: sqlalchemy.Connection, *, is_retry: bool) -> Generator[
 @contextmanager
 def in_savepoint(connection: sqlalchemy.Connection, get_revision: Callable[[], str | None]) -> Generator[None]:
     """Do the same for all revisions together, in the caller's transaction, which a revision may commit."""
+    _listen(connection.engine)
     connection.exec_driver_sql(_SAVEPOINT)
     try:
         yield
@@ -206,8 +203,16 @@ def in_savepoint(connection: sqlalchemy.Connection, get_revision: Callable[[], s
         raise
 
 
+def _listen(engine: sqlalchemy.Engine) -> None:
+    # These listeners need an engine, not a connection. They stay, because other threads may be calling them.
+    if engine not in _engines:  # `event.contains` can mistake an engine for a collected one.
+        _engines.add(engine)
+        for event, listener in _LISTENERS.items():
+            sqlalchemy.event.listen(engine, event, listener)
+
+
 def _set_lock_timeout(connection: sqlalchemy.Connection) -> None:
-    connection.exec_driver_sql(f"SET lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
+    connection.exec_driver_sql(lock_timeouts.build_set_statement())
 
 
 def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
@@ -223,6 +228,7 @@ def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
 
 
 _LISTENERS: dict[str, Any] = {
+    "handle_error": app_caught_timeouts.note_error,
     "do_execute": partial(_execute, "execute"),
     "do_executemany": partial(_execute, "executemany"),
     "do_execute_no_params": partial(_execute, "execute"),

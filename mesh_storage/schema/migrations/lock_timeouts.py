@@ -24,3 +24,7 @@ MIGRATION_LOCK_TIMEOUT_S = 900.0
 def non_blocking_timeout_ms() -> int:
     """Return the lock timeout of a non-blocking statement that cannot be retried, such as a concurrent index build."""
     return max(LOCK_TIMEOUT_MS, round(RETRY_PERIOD_S * 1000))
+
+
+def build_set_statement() -> str:
+    return f"SET lock_timeout TO '{LOCK_TIMEOUT_MS}ms'"
