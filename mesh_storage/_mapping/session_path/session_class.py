@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES, events_of
+from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES
 from mesh_storage._mapping.fast_path.allowlist_extensions import only_delegates
 from mesh_storage._mapping.listeners import ALL_CALLS, DELETES, WRITES, FallbackReasons
 from mesh_storage.errors import InvalidInputError
@@ -84,9 +84,6 @@ class SessionFactory(FallbackReasons):
             self.add(f"session option {name}", ALL_CALLS)
         self.watch(object.__new__(self._class), SESSION_EVENTS, "session listener")
         self.watch(object.__new__(Engine), dict.fromkeys(_ENGINE_EVENTS, ALL_CALLS), "engine listener")
-
-    def has_begin_listeners(self) -> bool:
-        return bool(events_of(object.__new__(self._class)).after_begin)
 
     def create(self, library_class: type[S], *args: object, **options: object) -> S:
         """Create a session whose class inherits from both `library_class` and the application's Session class."""

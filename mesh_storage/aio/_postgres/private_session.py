@@ -68,6 +68,8 @@ class AsyncPrivateSession(Session):
             copy_listeners(shared, self, tuple(SESSION_EVENTS), replace=True)
 
     def get_bind(self, *_arguments: Any, **_keywords: Any) -> sqlalchemy.Connection:
+        if self._joined.on_bind is not None:
+            self._joined.on_bind(self)
         return call_back(self._joined.perform(self._joined.share))
 
     def flush(self, objects: Any = None) -> None:

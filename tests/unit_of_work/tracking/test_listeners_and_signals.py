@@ -78,13 +78,41 @@ def test_runtime_repository_keeps_the_role_after_a_savepoint_that_fails_first(st
     assert raised.value.sqlstate == "42501"
 
 
+@pytest.mark.parametrize("track_changes", [False, True])
+@pytest.mark.parametrize("selected", ["only inside", "inside, after a write", "afterward"])
+def test_failed_savepoint_undoes_its_writes_but_not_the_tenant(storage, listen, track_changes, selected):
+    tenants = []
+
+    def select_tenant(_session, _transaction, connection):
+        for tenant in tenants:
+            connection.exec_driver_sql(f"SET LOCAL app.tenant = '{tenant}'")
+
+    listen(Session, "after_begin", select_tenant)
+    with storage.begin(track_changes=track_changes) as uow:
+        with suppress(Undo), uow.savepoint():
+            if selected != "only inside":
+                uow.state.put("before", b"")
+            if selected != "afterward":
+                tenants.append("red")
+                uow.repository(Site).add(Site(id=9))
+            if selected == "only inside":
+                tenants.clear()
+            uow.state.put("after", b"")
+            raise Undo
+        tenants[:] = ["red"] if selected == "afterward" else []
+        assert uow.session.scalar(sa.text("SHOW app.tenant")) == "red"
+    assert (storage.state.count(), storage.repository(Site).find(9)) == (0, None)
+
+
 @pytest.mark.parametrize("error", [Undo, MeshStorageError])
 def test_transaction_fails_if_its_tenant_cannot_be_selected_again(storage, listen, error):
     def refuse(*_):
         raise error("no tenant")
 
+    listen(Session, "after_begin", lambda *_: None)
     with storage.unit_of_work(track_changes=True) as uow:
         with suppress(Undo), uow.savepoint():
+            uow.state.put("key", b"")
             uow.repository(Site).get(1)
             listen(Session, "after_begin", refuse)
             raise Undo

@@ -7,7 +7,7 @@ These are all the intended differences with tracking. `BySession` and `EventLog`
 1. A commit does not expire objects, but a repository's read and a cascading delete read the database again.
 2. `add` and `delete` flush at once, and a bulk call flushes first.
 3. An in-place JSON change needs no `flag_modified`, and a query flushes it only if its result may depend on it.
-4. `after_begin` runs again after a savepoint has undone its SQL, and for a bulk call.
+4. `after_begin` runs again for a bulk call, and after a failed savepoint in which it followed a write.
 
 To search for longer, set STATEFUL_EXAMPLES to a number of examples.
 """
