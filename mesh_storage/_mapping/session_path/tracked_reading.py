@@ -144,6 +144,8 @@ class TrackedReader(Reader[M]):
 
 
 def _leads_into_aggregate(loaded: Loaded) -> bool:
-    """Exclude a lazy parent. Otherwise, a loop that reads a child and commits would reload all siblings each time."""
+    """Exclude a parent. Otherwise, a loop that reads a child and commits would reload all siblings each time."""
     _, link = loaded
+    if link.direction is orm.MANYTOONE and link.back_populates:
+        return False
     return link.direction is orm.ONETOMANY or link.lazy in ("joined", "selectin", "subquery", "immediate", False)

@@ -223,3 +223,12 @@ def test_collection_forgets_what_it_has_loaded_in_a_failed_savepoint(storage):
             assert list_ids(uow.repository(Rack).get(1, load=[Rack.units]).units) == [2, 3]
             raise Undo
         assert list_ids(rack.units) == [1, 2]
+
+
+def test_session_delete_after_a_commit_spares_a_member_that_the_caller_has_moved(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=[Rack.units])
+        uow.commit()
+        rack.units[0].rack_id = 3
+        uow.session.delete(rack)
+    assert list_ids(storage.repository(Unit).list()) == [1, 3, 4]
