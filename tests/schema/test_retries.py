@@ -82,6 +82,18 @@ REVISIONS = {
         [line for key in (1, 2, 3) for line in ignoring(f"bind.exec_driver_sql('{SQL[0][:-1]}%s', ({key},))")],
         "123",
     ),
+    "PREPARE": ([f"op.execute('PREPARE step AS {SQL[0]}; EXECUTE step')", SECOND, THIRD], "123"),
+    "execution options": (
+        [
+            FIRST,
+            "bind.execution_options(stream_results=True)",
+            "bind.exec_driver_sql('TABLE probes FOR UPDATE').all()",
+            "bind.execution_options(stream_results=False)",
+            SECOND,
+            THIRD,
+        ],
+        "123",
+    ),
     "wrapped error": ([FIRST, f"try: {SECOND}", "except Exception as error: raise OSError from error", THIRD], "123"),
     "finally": ([FIRST, f"try: {SECOND}", f"finally: {THIRD}"], "123"),
     "server-side cursor": (

@@ -20,7 +20,7 @@ from sqlalchemy.engine import ExceptionContext
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.schema.migrations import lock_timeouts, runner
 
-_SETS_TIMEOUT = re.compile(r"\bSET(\s+(LOCAL\s+|SESSION\s+)?|_config\(')lock_timeout", re.IGNORECASE)
+_SETS_TIMEOUT = re.compile(r"((^|;|--.*\n)\s*SET\s+(LOCAL\s+|SESSION\s+)?|set_config\(')lock_timeout", re.IGNORECASE)
 
 
 class _Timeouts:

@@ -45,6 +45,7 @@ class RetryGuard:
         self.can_restart = False
         """Whether all work of the revision is in its first transaction."""
         self._is_retry = is_retry
+        self._options = connection.get_execution_options()
         self._mark: str | None = None
         """The value that the transaction has set, or None if another transaction has followed it."""
         self._calls: list[Callable[[Any], object]] | None = None
@@ -52,6 +53,7 @@ class RetryGuard:
 
     def start(self, revision: str) -> None:
         self.revision = revision
+        self._options = self.connection.get_execution_options()
         self.can_restart = not self.driver.autocommit
         if self.can_restart:
             if self._is_retry:
@@ -71,6 +73,12 @@ class RetryGuard:
         is_undone = _try_statement(self.connection, f"SELECT 1 WHERE current_setting('mesh_storage.mark') <> '{mark}'")
         self.connection.connection.rollback()
         return mark is not None and is_undone
+
+    def restore_options(self) -> None:
+        """Undo the revision's execution options, such as a `schema_translate_map`, which outlast a rollback."""
+        names = self.connection.get_execution_options().keys() & {"schema_translate_map", "stream_results", "yield_per"}
+        earlier: dict[str, Any] = {name: self._options.get(name) for name in names}
+        self.connection.execution_options(**earlier)
 
     def execute(self, cursor: Any, method: str, statement: str, parameters: list[Any]) -> None:
         """Execute a statement. If the revision has committed before, also repeat it after a lock timeout."""
@@ -182,6 +190,7 @@ def guarding(connection: sqlalchemy.Connection, *, is_retry: bool) -> Generator[
     except Exception as error:
         if runner.is_lock_timeout(error) and guard.revision and not (guard.can_restart and guard.roll_back()):
             raise describe_partial_commit(guard.revision) from error
+        guard.restore_options()
         raise
     finally:
         sqlalchemy.event.remove(connection, "begin", _set_lock_timeout)
