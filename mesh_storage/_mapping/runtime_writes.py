@@ -19,7 +19,8 @@ class Write(NamedTuple):
 
     model: type
     values: Mapping[str, object]
-    """The value or the message content for each key."""
+    """The value for each key. Bytes may be replaced by their hash."""
+    are_patches: bool
     watched: int
     """The number of objects that were watched before the call. Only these can have supplied a value."""
 
@@ -27,29 +28,35 @@ class Write(NamedTuple):
 def find_reused(watched: Iterable[Any], writes: Sequence[Write], last_reads: Mapping[RowKey, Any]) -> Iterator[Any]:
     """Yield the runtime objects whose key or value a later call has written.
 
-    For an object in `last_reads`, a write of its own key does not count, because that call has already dismissed the
+    For an object in `last_reads`, a `put` of its own key does not count, because that call has already dismissed the
     edits that preceded it.
     """
     by_key: dict[RowKey, int] = {}
     by_value = defaultdict[int, dict[RowKey, int]](dict)
+    patches = defaultdict[RowKey, list[object]](list)
     for write in writes:
         for key, value in write.values.items():
             by_key[write.model, key] = by_value[_hash(value)][write.model, key] = write.watched
+            if write.are_patches:
+                patches[write.model, key].append(value)
     for position, entity in enumerate(watched):
         if isinstance(entity, RUNTIME_MODELS):
             model: type = type(entity)
             key_name, value_name, *_ = attribute_names(model)
             own = model, str(vars(entity).get(key_name))
-            copies = by_value[_hash(vars(entity).get("content" if model is Message else value_name))]
-            is_replaced = last_reads.get(own) is not entity and by_key.get(own, 0) > position
-            if is_replaced or any(row != own and count > position for row, count in reversed(copies.items())):
+            value = vars(entity).get("content" if model is Message else value_name)
+            copies = reversed(by_value[_hash(value)].items())
+            is_replaced = by_key.get(own, 0) > position and (
+                last_reads.get(own) is not entity or _is_merged(value, patches[own])
+            )
+            if is_replaced or any(row != own and count > position for row, count in copies):
                 yield entity
 
 
-def is_merged(state: Any, patch: Any) -> bool:
-    """Return whether a patch may come from an edited node state, because the two have an item in common."""
-    return not hasattr(state, "items") or any(item in state.items() for item in patch.items())
+def _is_merged(state: Any, patches: Sequence[Any]) -> bool:
+    """Return whether a patch may have stored the edit of a node state, because the two have an item in common."""
+    return hasattr(state, "items") and any(item in state.items() for patch in patches for item in patch.items())
 
 
 def _hash(value: object) -> int:
-    return hash(bytes(value) if isinstance(value, (bytes, bytearray)) else fingerprint(value))
+    return hash(fingerprint(hash(value) if isinstance(value, bytes) else value))

@@ -237,7 +237,7 @@ def _messages(add: AddCommand) -> None:
         text = f"list only messages {end} this address, exactly as it is stored"
         listing.add_argument(f"--{end}-node", f"--{end}", metavar="ADDRESS", help=text)
     for bound, meaning in (("since", "from"), ("until", "before")):
-        text = f"list only timestamps {meaning} this Unix time or ISO 8601 time, which is local unless it has a zone"
+        text = f"list only messages with a timestamp {meaning} this Unix time or ISO 8601 time (local by default)"
         listing.add_argument(f"--{bound}", type=_parse_time, metavar="TIME", help=text)
     listing.add_argument("--newest-first", action="store_true", help="begin with the latest message")
     show = add("show", "show a message with its content and its outcome")
