@@ -10,7 +10,13 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import forget_polymorphic_options, has_criteria, list_eager_paths
+from mesh_storage._adapters.sqlalchemy import (
+    forget_polymorphic_options,
+    has_criteria,
+    list_eager_paths,
+    originals_of,
+    parents_of,
+)
 from mesh_storage._mapping.criteria_cache import cached
 from mesh_storage._mapping.fast_path.eager_loading import find_relationship
 from mesh_storage._mapping.model_info import M
@@ -102,6 +108,7 @@ class TrackedReader(Reader[M]):
         for state, link in requested:  # A member that another client has moved here still has its former foreign key.
             if link.uselist and not state.modified and (members := list_members([(state, link)]) - new):
                 self._renew(members - {*map(instance_state, list_joined(state.dict, link))})
+                _forget_former_parents(members, (state, link))
         if tracked.outdated or tracked.with_old_relationships:
             self._refresh_aggregates(roots, requested, {*list_loaded(new)})
 
@@ -141,6 +148,14 @@ class TrackedReader(Reader[M]):
 
     def _list_options(self) -> list[Any]:
         return [*map(load_whole, self.load)]
+
+
+def _forget_former_parents(members: set[_State], loaded: Loaded) -> None:
+    """Let moved members become orphans. SQLAlchemy counts only a removal from the parent that last appended them."""
+    owner, link = loaded
+    for parents in map(parents_of, members):
+        if (former := parents.get(id(link))) and former is not owner and link.key not in originals_of(former):
+            del parents[id(link)]
 
 
 def _leads_into_aggregate(loaded: Loaded) -> bool:

@@ -232,3 +232,18 @@ def test_session_delete_after_a_commit_spares_a_member_that_the_caller_has_moved
         rack.units[0].rack_id = 3
         uow.session.delete(rack)
     assert list_ids(storage.repository(Unit).list()) == [1, 3, 4]
+
+
+@pytest.mark.parametrize("mover", ["another client", "update_many"])
+def test_added_member_that_was_moved_in_the_database_can_be_removed(storage, raw, mover):
+    with storage.begin(track_changes=True) as uow:
+        first, second = uow.repository(Rack).list(load=[Rack.units], limit=2)
+        first.units.append(unit := Unit(id=9))
+        if mover == "update_many":
+            uow.repository(Unit).update_many(Unit.id == 9, values={"rack_id": 2})
+        else:
+            uow.commit()
+            raw.execute("UPDATE units SET rack_id = 2 WHERE id = 9")
+        uow.repository(Rack).get(2, load=[Rack.units] if mover == "update_many" else [])
+        second.units.remove(unit)
+    assert storage.repository(Unit).find(9) is None
