@@ -264,5 +264,5 @@ def test_message_of_an_extended_receipt_counts_as_claimed(storage, events):
     storage.messages.send(Message(id="1", from_node="a", to_node="b", content=b""))
     (claimed,) = storage.messages.claim("b")
     (extended,) = storage.messages.extend(claimed.receipt, 60, receiver="b")
-    storage.messages.send(extended.message, receivers=["c"])
+    storage.messages.send(extended.message)
     assert events() == ["not_forwarded"]
