@@ -28,7 +28,7 @@ class Write(NamedTuple):
 def find_reused(watched: Iterable[Any], writes: Sequence[Write], last_reads: Mapping[RowKey, Any]) -> Iterator[Any]:
     """Yield the runtime objects whose key or value a later call has written.
 
-    For an object in `last_reads`, a `put` of its own key does not count, because that call has already dismissed the
+    For an object in `last_reads`, a `put` with the same key does not count, because that call has already dismissed the
     edits that preceded it.
     """
     by_key: dict[RowKey, int] = {}
