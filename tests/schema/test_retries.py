@@ -219,10 +219,14 @@ def test_revision_with_its_own_isolation_level_is_retried(url, tmp_path):
     assert count_runs(url) == [1, 1, 1]
 
 
-def test_revision_whose_deferred_constraint_waits_is_retried(url, tmp_path):
+@pytest.mark.parametrize("is_first_revision", [False, True])
+@pytest.mark.parametrize("start", [FIRST, f"{BLOCK} {FIRST}"], ids=["one transaction", "after a commit"])
+def test_revision_whose_deferred_constraint_waits_is_retried(url, tmp_path, start, is_first_revision):
     execute(url, "CREATE TABLE samples (id int REFERENCES probes DEFERRABLE INITIALLY DEFERRED)")
     environment = Environment(tmp_path)
-    environment.revise(f"{FIRST}; op.execute('INSERT INTO samples VALUES (2)')")
+    if not is_first_revision:
+        environment.revise("pass")
+    environment.revise(f"{start}\n    op.execute('INSERT INTO samples VALUES (2)')")
     with lock_step(url, 2):
         environment.upgrade(url)
     assert (count_runs(url), rows(url, "TABLE samples")) == ([1, 0, 0], [(2,)])

@@ -8,6 +8,7 @@ current transaction are repeated.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -30,6 +31,8 @@ from mesh_storage.schema.migrations import app_caught_timeouts, app_lock_timeout
 logger = logging.getLogger("mesh_storage")
 
 _SAVEPOINT = "SAVEPOINT mesh_storage_retry"
+# Alembic's INSERT of a first revision returns only the constant that it has sent.
+_RECORDS_REVISION = re.compile(r"INSERT INTO \S+ \(version_num\) VALUES \('[^']*'\) RETURNING \S+\.version_num")
 _CHANGE_TIMEOUT = (
     "SELECT set_config('lock_timeout', '{1}', false) WHERE current_setting('lock_timeout')::interval = '{0}ms'"
 )
@@ -74,6 +77,11 @@ class RetryGuard:
         self.connection.connection.rollback()
         return mark is not None and is_undone
 
+    def check_constraints(self) -> None:
+        """Run a later transaction's deferred checks, which may wait for a lock, because its COMMIT is not repeated."""
+        if self._calls is not None and not self._is_idle():
+            self.connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
+
     def restore_options(self) -> None:
         """Undo the revision's execution options, such as a `schema_translate_map`, which outlast a rollback."""
         names = self.connection.get_execution_options().keys() & {"schema_translate_map", "stream_results", "yield_per"}
@@ -101,7 +109,8 @@ class RetryGuard:
             getattr(cursor, method)(statement, *parameters)
         else:
             self._retry(cursor, calls, self.roll_back)
-            self._calls = calls if cursor.description is None else None  # Later statements may depend on these rows.
+            has_read = cursor.description is not None and not _RECORDS_REVISION.fullmatch(statement)
+            self._calls = None if has_read else calls  # Later statements may depend on these rows.
 
     def _execute_alone(self, cursor: Any, call: Callable[[Any], object], statement: str) -> None:
         if (timeout_ms := app_lock_timeouts.single_attempt_timeout_ms(statement)) is None:
