@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shutil
 import subprocess
 import venv
 import zipfile
@@ -21,17 +22,33 @@ def test_uv_receives_the_index_that_pip_would_use(tmp_path, monkeypatch):
     assert install.read_uv_environment()["UV_DEFAULT_INDEX"] == "http://127.0.0.1/b"
 
 
-@pytest.mark.heavy
-def test_pip_installs_from_a_mirror_without_uv(tmp_path):
-    wheel = tmp_path / "sample-1-py3-none-any.whl"
+def publish(index, version):
+    """Add a wheel to an index, and return its line for a lock file."""
+    wheel = index / "sample" / f"sample-{version}-py3-none-any.whl"
+    wheel.parent.mkdir(parents=True)
+    info = f"sample-{version}.dist-info"
     with zipfile.ZipFile(wheel, "w") as archive:
-        archive.writestr("sample.py", "")
-        archive.writestr("sample-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: sample\nVersion: 1\n")
-        archive.writestr("sample-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
-        archive.writestr("sample-1.dist-info/RECORD", "")
-    (tmp_path / "lock").write_text(f"sample==1 --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}")
+        archive.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: sample\nVersion: {version}\n")
+        archive.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        archive.writestr(f"{info}/RECORD", "")
+    wheel.with_name("index.html").write_text(f'<!DOCTYPE html><a href="{wheel.name}">{wheel.name}</a>')
+    return f"sample=={version} --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("installer", "source"), [("pip", "folder"), ("uv", "folder"), ("uv", "two indexes")])
+def test_installer_finds_what_pip_is_configured_to_find(tmp_path, installer, source):
+    older, mirror = tmp_path / "older", tmp_path / "mirror"
+    publish(older, 1)
+    (tmp_path / "lock").write_text(publish(mirror, 2))
     venv.create(tmp_path / "venv", with_pip=True)
-    python = tmp_path / "venv/bin/python"
-    mirror = os.environ | {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path)}
-    subprocess.run([python, install.__file__, tmp_path / "lock"], env=mirror, check=True)
-    assert subprocess.call([python, "-c", "import sample"]) == 0
+    if installer == "uv":
+        shutil.copy(pytest.importorskip("uv").find_uv_bin(), tmp_path / "venv/bin/uv")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PIP_", "UV_"))}
+    environment |= {"PIP_CONFIG_FILE": os.devnull, "UV_NO_CONFIG": "1", "UV_NO_CACHE": "1"}
+    if source == "folder":
+        environment |= {"PIP_INDEX_URL": older.as_uri(), "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(mirror / "sample")}
+    else:
+        environment |= {"PIP_INDEX_URL": mirror.as_uri(), "PIP_EXTRA_INDEX_URL": older.as_uri()}
+    subprocess.run([tmp_path / "venv/bin/python", install.__file__, tmp_path / "lock"], env=environment, check=True)
+    assert next(tmp_path.rglob("sample-2.dist-info/INSTALLER")).read_text().strip() == installer
