@@ -123,6 +123,8 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 120 # The longest command, test-heavy, takes up to an hour on two cores.
+    env:
+      STATEFUL_SEED: ${{ github.run_id }} # The state machines try new examples in each run, and pytest prints the seed.
     strategy:
       fail-fast: false
       matrix:

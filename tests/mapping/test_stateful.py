@@ -8,12 +8,13 @@ import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from sqlalchemy.orm import Session
 
 from mesh_storage import AlreadyExistsError, MeshStorage, NotFoundError
 from mesh_storage.testing import Databases
 from tests.mapping.models import Own, Person
+from tests.support.state_machines import run_state_machine_as_test
 
 NAMES = ("id", "tenant", "email", "badge", "nick", "age", "role", "labels", "version")
 ids = st.integers(1, 4)

@@ -16,6 +16,7 @@ import pytest
 
 from mesh_storage._features.messaging import scan_hints
 from mesh_storage._postgres.connect import libpq_env
+from tests.support.state_machines import SEED
 
 LONGEST_TMPDIR = 30
 OPEN_FILES = 1024
@@ -47,6 +48,11 @@ def pytest_configure(config: pytest.Config) -> None:
     else:
         use_short_temporary_directory()
         allow_open_files()
+
+
+def pytest_terminal_summary(terminalreporter) -> None:
+    if SEED:
+        terminalreporter.write_line(f"To repeat the examples of the state machines, set STATEFUL_SEED={SEED}.")
 
 
 def use_selector_loops() -> None:

@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from mesh_storage import MeshStorage
 from tests.features.cache.conftest import NEVER, entries_of
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw
 from tests.support.redis_server import RedisServer
+from tests.support.state_machines import run_state_machine_as_test
 
 KEYS = ("a", "ab", "b")
 QUICK = 0.02

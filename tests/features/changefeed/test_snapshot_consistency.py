@@ -15,10 +15,11 @@ import psycopg
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from mesh_storage import Batch, MeshStorage
 from tests.support.helpers import undone
+from tests.support.state_machines import run_state_machine_as_test
 
 SECONDS = float(os.environ.get("MESH_STORAGE_TEST_WATCH_SECONDS", "6"))
 UPSERT = "INSERT INTO mesh_state (key, value) VALUES (%s, %s) ON CONFLICT (key) DO UPDATE SET value = excluded.value"

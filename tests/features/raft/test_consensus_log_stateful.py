@@ -9,11 +9,12 @@ from typing import Any, TypeAlias
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from sqlalchemy import text
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorage, UnitOfWork
 from tests.support.helpers import LAST, undone
+from tests.support.state_machines import run_state_machine_as_test
 
 RUNS = settings(max_examples=25, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
 

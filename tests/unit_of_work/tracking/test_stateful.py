@@ -25,7 +25,7 @@ import pytest
 import sqlalchemy as sa
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from sqlalchemy.orm import selectinload, sessionmaker
 from sqlalchemy.orm.attributes import flag_modified
 
@@ -34,6 +34,7 @@ from mesh_storage._util import call_sites
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.support.helpers import Undo
+from tests.support.state_machines import run_state_machine_as_test
 from tests.unit_of_work.tracking.models import SAMPLE, Rack, Report, Site, Tag, Unit, create_tables
 
 WHOLE_SITE = [selectinload(Site.racks).options(selectinload(Rack.units), selectinload(Rack.tags))]
