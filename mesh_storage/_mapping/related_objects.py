@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import cache
 from itertools import compress
 from operator import not_
 from typing import Any
 
-from sqlalchemy.orm import RelationshipProperty
+from sqlalchemy.orm import InstanceState, RelationshipProperty
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
-from mesh_storage._adapters.sqlalchemy import STATE, originals_of
+from mesh_storage._adapters.sqlalchemy import STATE, originals_of, parents_of
+
+_State = InstanceState[Any]
+Loaded = tuple[_State, RelationshipProperty[Any]]
+"""A relationship of one object."""
 
 
 def list_related(attributes: Mapping[str, Any], relationship: RelationshipProperty[Any]) -> list[Any]:
@@ -20,6 +25,53 @@ def list_related(attributes: Mapping[str, Any], relationship: RelationshipProper
     if value is None or relationship.lazy in ("dynamic", "write_only"):
         return []
     return list(collection_adapter(value)) if relationship.uselist else [value]
+
+
+def list_loaded(states: Iterable[_State]) -> list[Loaded]:
+    return [(state, link) for state in states for link in list_loadable(state.mapper) if link.key in state.dict]
+
+
+def list_members(loaded: Iterable[Loaded]) -> set[_State]:
+    return {instance_state(member) for state, link in loaded for member in list_related(state.dict, link)}
+
+
+def list_loadable(mapper: Any) -> list[RelationshipProperty[Any]]:
+    return [link for link in mapper.relationships if link.lazy not in ("dynamic", "write_only")]
+
+
+def list_cascade(roots: set[_State]) -> set[_State]:
+    """Return these objects and the loaded ones that their delete cascades reach."""
+    reached = set(roots)
+    level = roots
+    while level := list_members((state, link) for state, link in list_loaded(level) if link.cascade.delete) - reached:
+        reached |= level
+    return reached
+
+
+def find_orphans(dirty: Iterable[Any]) -> set[_State]:
+    """Return the objects that have lost their parent through the changes of these objects."""
+    candidates = {*map(instance_state, dirty)}
+    for state, link in list_loaded(candidates):
+        if link.cascade.delete_orphan and link.key in originals_of(state):
+            removed = state.attrs[link.key].history.deleted
+            candidates.update(instance_state(entity) for entity in removed if entity is not None)
+    return {state for state in candidates if False in parents_of(state).values()}
+
+
+def correct_members(
+    owner: _State, link: RelationshipProperty[Any], *, added: Collection[_State] = (), removed: Collection[_State] = ()
+) -> None:
+    """Correct what a relationship has loaded, but keep its pending changes and the collection that the caller holds."""
+
+    def correct(members: list[Any]) -> list[Any]:
+        kept = [member for member in members if instance_state(member) not in removed]
+        return kept + [state.obj() for state in added]
+
+    original = originals_of(owner).get(link.key)
+    members = correct(list_related(owner.dict, link))
+    set_committed_value(owner.obj(), link.key, members if link.uselist else next(iter(members), None))
+    if link.uselist and original is not None:
+        originals_of(owner)[link.key] = correct(original)
 
 
 def changed_relationships(attributes: Mapping[str, Any]) -> list[str]:

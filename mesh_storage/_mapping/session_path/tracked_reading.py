@@ -20,6 +20,7 @@ from mesh_storage._adapters.sqlalchemy import (
 from mesh_storage._mapping.criteria_cache import cached
 from mesh_storage._mapping.fast_path.eager_loading import find_relationship
 from mesh_storage._mapping.model_info import M
+from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_members
 from mesh_storage._mapping.session_path.reading import (
     Reader,
     fetch_unique,
@@ -28,7 +29,7 @@ from mesh_storage._mapping.session_path.reading import (
     load_whole,
     sort_collections,
 )
-from mesh_storage._mapping.session_path.tracked_objects import Loaded, TrackedObjects, list_loaded, list_members
+from mesh_storage._mapping.session_path.tracked_objects import TrackedObjects
 from mesh_storage._mapping.sql_aliases import internal
 from mesh_storage._mapping.stale_relationships import list_joined
 

@@ -247,3 +247,16 @@ def test_added_member_that_was_moved_in_the_database_can_be_removed(storage, raw
         uow.repository(Rack).get(2, load=[Rack.units] if mover == "update_many" else [])
         second.units.remove(unit)
     assert storage.repository(Unit).find(9) is None
+
+
+@pytest.mark.parametrize("load", FILTERS.values(), ids=FILTERS)
+@pytest.mark.parametrize("matches_all", [False, True])
+def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, load, matches_all):
+    raw.execute("DELETE FROM units WHERE id = 1 AND %s", [matches_all])
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=load)
+        selected = rack.units
+        uow.repository(Rack).get(1, load=[Rack.units])
+        raw.execute("INSERT INTO units VALUES (9, '', 1)")
+        assert 9 in list_ids(uow.repository(Rack).get(1, load=[Rack.units]).units)
+        assert list_ids(selected) == [2]
