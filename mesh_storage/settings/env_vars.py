@@ -17,7 +17,7 @@ from mesh_storage.settings import env_file
 
 logger = logging.getLogger("mesh_storage")
 
-Files = Sequence[str | Path] | None
+Files = Sequence[str | Path | env_file.Pipe] | None
 """The `.env` files to read, or None for the environment."""
 PREFIX = "MESH_STORAGE_"
 _GO_NAMES = {"max_connections": "pool_size", "MAX_CONNECTIONS": "POOL_SIZE"}
@@ -31,12 +31,24 @@ _KUBERNETES_VARIABLE = re.compile(
 
 See "Discovering services" in the Kubernetes manual.
 """
+_SERVICE_ADDRESS = re.compile(r"(tcp|udp|sctp)://([\d.]+|\[[\da-f:]+\]):\d+")
+
+
+def find_service_addresses(variables: Mapping[str, str | None]) -> set[str]:
+    """Return the values, such as `tcp://10.0.0.1:80`, that Kubernetes may have set for the port of a Service."""
+    return {
+        value
+        for name, value in variables.items()
+        if value and _SERVICE_ADDRESS.fullmatch(value) and _KUBERNETES_VARIABLE.fullmatch(f"{name.upper()}={value}")
+    }
 
 
 def read(
     aliases: Mapping[str, Sequence[str]], prefix: str, files: Files, encoding: str | None = None
 ) -> dict[str, str]:
     """Return the values of the settings that are the keys of `aliases`."""
+    if not aliases:  # An empty pattern would match every line.
+        return {}
     # Later names take precedence.
     settings = {
         name.upper(): setting for setting, others in aliases.items() for name in (prefix + setting, *reversed(others))
