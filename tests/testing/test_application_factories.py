@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import factory
 import pytest
 
-from mesh_storage import Node, Route
+from mesh_storage import Mesh, Node, Route
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.testing import (
     AggregateFactory,
@@ -198,3 +198,51 @@ def test_merge_of_a_created_object_keeps_later_members(create, mesh_storage, mes
     with mesh_storage.begin() as uow:
         uow.session.merge(mesh)
     assert mesh_storage.nodes.get(node.id).mesh_id == mesh.id
+
+
+class ConnectedNodeFactory(NodeFactory):
+    route = factory.RelatedFactory(RouteFactory, "source")
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        factory.RelatedFactoryList(NodeFactory, "mesh", size=2),
+        factory.RelatedFactoryList(ConnectedNodeFactory, "mesh", size=2),
+        factory.PostGeneration(lambda mesh, *_: [NodeFactory.create(mesh=mesh), NodeFactory.create(mesh_id=mesh.id)]),
+    ],
+    ids=["related", "nested", "hook"],
+)
+def test_mesh_is_created_with_its_nodes(create, mesh_storage, caplog, declaration, track_changes):
+    class FullMeshFactory(MeshFactory):
+        members = declaration
+
+        @factory.post_generation
+        def rename(self, _create, _extracted):
+            self.name = "full"
+
+    mesh = create(FullMeshFactory.create, track_changes=track_changes)
+    assert mesh_storage.meshes.get(mesh.id).name == "full"
+    assert mesh_storage.nodes.count(Node.mesh_id == mesh.id) == 2
+    assert "without the changes" not in caplog.text
+
+
+def test_merge_of_a_mesh_with_related_nodes_keeps_later_members(create, mesh_storage):
+    class FullMeshFactory(MeshFactory):
+        member = factory.RelatedFactory(NodeFactory, "mesh")
+
+    mesh = create(FullMeshFactory.create, track_changes=False)
+    create(NodeFactory.create, mesh_id=mesh.id, track_changes=False)
+    with mesh_storage.begin() as uow:
+        uow.session.merge(mesh)
+    assert mesh_storage.nodes.count(Node.mesh_id == mesh.id) == 2
+
+
+def test_loaded_mesh_can_be_updated_after_a_node_was_created_in_it(create, mesh_storage):
+    create(MeshNodeFactory.create, track_changes=False)
+    [mesh] = mesh_storage.meshes.list(load=Mesh.nodes)
+    create(NodeFactory.create, mesh=mesh, track_changes=False)
+    mesh.name = "renamed"
+    assert mesh_storage.meshes.update(mesh).name == "renamed"
+    assert mesh_storage.nodes.count(Node.mesh_id == mesh.id) == 2
