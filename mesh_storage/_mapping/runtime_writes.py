@@ -25,11 +25,11 @@ class Write(NamedTuple):
     """The number of objects that were watched before the call. Only these can have supplied a value."""
 
 
-def find_reused(watched: Iterable[Any], writes: Sequence[Write], last_reads: Mapping[RowKey, Any]) -> Iterator[Any]:
+def find_reused(watched: Iterable[Any], writes: Sequence[Write], last_reads: Mapping[RowKey, int]) -> Iterator[Any]:
     """Yield the runtime objects whose key or value a later call has written.
 
-    For an object in `last_reads`, a `put` with the same key does not count, because that call has already dismissed the
-    edits that preceded it.
+    For an object whose `id` is in `last_reads`, a `put` with the same key does not count, because that call has already
+    dismissed the edits that preceded it.
     """
     by_key: dict[RowKey, int] = {}
     by_value = defaultdict[int, dict[RowKey, int]](dict)
@@ -47,7 +47,7 @@ def find_reused(watched: Iterable[Any], writes: Sequence[Write], last_reads: Map
             value = vars(entity).get("content" if model is Message else value_name)
             copies = reversed(by_value[_hash(value)].items())
             is_replaced = by_key.get(own, 0) > position and (
-                last_reads.get(own) is not entity or _is_merged(value, patches[own])
+                last_reads.get(own) != id(entity) or _is_merged(value, patches[own])
             )
             if is_replaced or any(row != own and count > position for row, count in copies):
                 yield entity

@@ -1,0 +1,160 @@
+"""The search for unsaved changes leaves objects alone, and takes limited memory and time."""
+
+from __future__ import annotations
+
+import gc
+import tracemalloc
+import weakref
+from collections import Counter
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import UTC, datetime
+
+import pytest
+from sqlalchemy import func
+
+from mesh_storage import Mesh, Message, Node, StateEntry
+from mesh_storage._util import call_sites
+from tests.support import both_apis
+
+storage = both_apis.storage
+
+LATER = datetime(2100, 1, 1, tzinfo=UTC)
+COUNT, SIZE = 100, 2**18
+
+
+@pytest.fixture
+def reported(caplog, monkeypatch):
+    monkeypatch.setattr(call_sites, "_reported", Counter())
+    return lambda: [
+        name for record in caplog.records if record.event == "unsaved_changes" for name in record.attributes
+    ]
+
+
+@contextmanager
+def retaining_little():
+    tracemalloc.start()
+    try:
+        yield
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < COUNT * SIZE / 3
+    finally:
+        tracemalloc.stop()
+
+
+def build_document():
+    return {"parts": ["x" * SIZE]}
+
+
+@pytest.mark.parametrize("expiry", [LATER, None, func.now()], ids=["later", "never", "sql"])
+@pytest.mark.parametrize(("name", "value"), [("state", b""), ("runtime_config", 1)])
+def test_update_reports_a_changed_expiry(storage, reported, caplog, name, value, expiry):
+    entry = getattr(storage, name).put("key", value, ttl=600)
+    entry.expires_at = expiry
+    getattr(storage, name).update(entry)
+    assert reported() == [f"{type(entry).__name__}.expires_at"]
+    assert "touch(" in caplog.text
+
+
+def test_update_reports_a_changed_loss(storage, reported, caplog):
+    with storage.begin() as uow:
+        entry = uow.node_states.put("key", {})
+        entry.lost_at = LATER
+        uow.node_states.update(entry)
+    assert reported() == ["NodeState.lost_at"]
+    assert "mark_lost(" in caplog.text
+
+
+def test_update_accepts_an_expiry_that_is_unchanged_stored_or_omitted(storage, reported):
+    entry = storage.state.put("key", b"", ttl=600)
+    storage.state.touch("key", if_version=entry.version, ttl=700)
+    entry.expires_at = entry.expires_at
+    storage.state.update(entry)
+    entry.expires_at = storage.state.touch("key", if_version=entry.version, ttl=800).expires_at
+    storage.state.update(entry)
+    storage.state.update(StateEntry(key="key", value=b"new"))
+    assert reported() == []
+
+
+def test_plain_value_can_be_changed(storage, reported):
+    storage.runtime_config.put("key", {})
+    with storage.begin() as uow:
+        uow.runtime_config.value("key")["ttl"] = 5
+    assert reported() == []
+
+
+@pytest.mark.parametrize("target", ["key", "copy", None])
+def test_search_leaves_an_entry_unmodified(storage, reported, target):
+    storage.runtime_config.put("key", {})
+    with storage.begin() as uow:
+        entry = uow.runtime_config.get("key")
+        entry.value["ttl"] = 5
+        with uow.savepoint():
+            if target:
+                uow.runtime_config.put(target, entry.value)
+    assert [name for name in vars(entry) if name.startswith("_")] == []
+    assert reported() == ([] if target else ["ConfigEntry.value"])
+
+
+LARGE_WRITES = {
+    "state": lambda state, key: state.put(key, bytes(SIZE)),
+    "runtime_config": lambda config, key: config.put_many({key: build_document()}),
+    "node_states": lambda states, key: states.merge(key, build_document()),
+    "messages": lambda messages, key: messages.store(Message(id=key, from_node="a", to_node="b", content=bytes(SIZE))),
+    "consensus_log": lambda log, key: log.append(1, int(key), bytes(SIZE)),
+    "meshes": lambda meshes, key: meshes.add(Mesh(name=key, description="x" * SIZE)),
+}
+
+
+@pytest.mark.parametrize("name", LARGE_WRITES)
+def test_large_values_are_not_retained_and_hide_no_change(storage, reported, name):
+    storage.routing_table.put("small", 1)
+    with storage.begin() as uow, retaining_little():
+        for number in range(1, COUNT + 1):
+            LARGE_WRITES[name](getattr(uow, name), str(number))
+    with storage.begin() as uow, retaining_little():
+        if name == "consensus_log":
+            assert all(map(uow.consensus_log.get, range(1, COUNT + 1)))
+        else:
+            assert sum(1 for _ in getattr(uow, name).stream(batch_size=5)) == COUNT
+        uow.routing_table.get("small").route = 2
+    assert reported() == ["RoutingEntry.route"]
+
+
+def test_large_related_objects_are_not_retained(storage):
+    meshes = storage.meshes.add_many(Mesh(name=str(number), description="x" * SIZE) for number in range(COUNT))
+    storage.nodes.add_many(Node(name=mesh.name, ip_address="10.0.0.1", mesh_id=mesh.id) for mesh in meshes)
+    with storage.begin() as uow, retaining_little():
+        assert sum(1 for _ in uow.nodes.stream(load=[Node.mesh], batch_size=5)) == COUNT
+
+
+def test_entries_that_grow_are_not_retained(storage, reported):
+    keys = [*map(str, range(COUNT))]
+    storage.state.put_many(dict.fromkeys(keys, b""))
+    with storage.begin() as uow, retaining_little():
+        for key in keys:
+            entry = uow.state.get(key)
+            entry.value = bytes(SIZE)
+            uow.state.put(key, entry.value)
+    assert reported() == []
+
+
+@pytest.mark.parametrize("step", ["commit", "savepoint", "rollback"])
+def test_long_loop_releases_its_entries_and_still_reports_changes(storage, reported, step):
+    storage.node_states.put_many({str(number): {"load": 0} for number in range(1000)})
+    with storage.begin() as uow:
+        node = uow.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+        uow.state.put("early", b"").value = b"lost"
+        entries = uow.node_states.list()
+        last = weakref.ref(entries.pop())
+        for entry in entries[:40]:
+            with suppress(KeyError), nullcontext() if step == "commit" else uow.savepoint():
+                entry.state["load"] += 1
+                if step == "rollback":
+                    raise KeyError
+                uow.node_states.update(entry)
+            if step == "commit":
+                uow.commit()
+        assert last() is None
+        node.port = 1
+        uow.runtime_config.put("late", 1).value = 2
+    assert sorted(reported()) == ["ConfigEntry.value", "Node.port", "StateEntry.value"]
