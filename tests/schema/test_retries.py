@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from contextlib import contextmanager
 
 import psycopg
 import pytest
 from alembic import command
 from sqlalchemy import NullPool
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from mesh_storage import StorageTimeoutError, schema
@@ -157,13 +159,17 @@ def upgrade(environment, url, way_in):
         command.upgrade(environment.config(connection=connection), "head")
 
     async def run_async():
-        async with create_async_engine(engine_of(url).url, poolclass=NullPool).connect() as connection:
+        engine = create_async_engine(engine_of(url).url, poolclass=NullPool)
+        async with engine.begin() if way_in == "async begin" else engine.connect() as connection:
             await connection.run_sync(run)
 
     if way_in == "url":
         environment.upgrade(url)
-    elif way_in == "async":
+    elif way_in.startswith("async"):
         asyncio.run(run_async())
+    elif way_in == "begin":
+        with engine_of(url).begin() as connection:
+            run(connection)
     else:
         with engine_of(url).connect() as connection:
             if way_in == "transaction":
@@ -270,3 +276,53 @@ def test_retry_of_the_library_keeps_a_relative_target(mesh_storage_url):
     with locked_until_retry(mesh_storage_url, "SELECT FROM nodes"):
         downgrade(mesh_storage_url, "-4")
     assert rows(mesh_storage_url, "TABLE mesh_revision") == [("0032",)]
+
+
+def revise_with_session(directory, change, options=""):
+    environment = Environment(directory)
+    lines = [
+        "class Probe: pass",
+        "table = sa.Table('probes', sa.MetaData(), autoload_with=op.get_bind())",
+        "sa.orm.registry().map_imperatively(Probe, table)",
+        f"session = sa.orm.Session(op.get_bind(), {options})",
+        f"session.get(Probe, 2).{change}",
+        "session.commit()",
+    ]
+    environment.revise("\n    ".join(lines))
+    return environment
+
+
+@pytest.mark.parametrize("way_in", ["transaction", "begin", "async begin"])
+def test_flush_that_ends_the_callers_transaction_names_a_working_remedy(url, tmp_path, way_in):
+    remedy = 'join_transaction_mode="create_savepoint"'
+    with lock_step(url, 2):
+        with pytest.raises(StorageTimeoutError, match=f"revision 0001 .* rolled back .*{remedy}"):
+            upgrade(revise_with_session(tmp_path / "before", "runs += 1"), url, way_in)
+        upgrade(revise_with_session(tmp_path / "after", "runs += 1", remedy), url, way_in)
+    assert count_runs(url) == [0, 1, 0]
+
+
+@pytest.mark.parametrize("way_in", ["url", "connection", "async"])
+def test_flush_outside_a_callers_transaction_is_retried(url, tmp_path, way_in):
+    with lock_step(url, 2):
+        upgrade(revise_with_session(tmp_path, "runs += 1"), url, way_in)
+    assert count_runs(url) == [0, 1, 0]
+
+
+def test_failed_flush_in_the_callers_transaction_raises_its_own_error(url, tmp_path):
+    with pytest.raises(IntegrityError):
+        upgrade(revise_with_session(tmp_path, "id = 1"), url, "begin")
+
+
+@pytest.mark.parametrize("first", ["pass", COMMIT])
+def test_warning_and_error_name_the_remedy_for_autovacuum(url, tmp_path, caplog, monkeypatch, first):
+    advice = "autovacuum .* SHARE UPDATE EXCLUSIVE"
+    environment = Environment(tmp_path)
+    environment.revise(f"{first}; op.execute('ALTER TABLE probes ADD unit text')")
+    with locked_until_retry(url, "LOCK probes IN SHARE UPDATE EXCLUSIVE MODE"):
+        with monkeypatch.context() as patch:
+            patch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0)
+            with pytest.raises(StorageTimeoutError, match=advice):
+                environment.upgrade(url)
+        environment.upgrade(url)
+    assert re.search(advice, caplog.text)

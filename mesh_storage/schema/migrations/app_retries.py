@@ -30,6 +30,11 @@ from mesh_storage.schema.migrations import app_caught_timeouts, app_lock_timeout
 
 logger = logging.getLogger("mesh_storage")
 
+# Autovacuum yields only after `deadlock_timeout`, 1 s by default. Waiting for this lock blocks no reader or writer.
+AUTOVACUUM_ADVICE = (
+    "If autovacuum holds the lock, make it yield by starting the transaction with: SET LOCAL lock_timeout = '10s'; "
+    f"LOCK TABLE <table> IN SHARE UPDATE EXCLUSIVE MODE; SET LOCAL lock_timeout = '{lock_timeouts.LOCK_TIMEOUT_MS}ms'"
+)
 _SAVEPOINT = "SAVEPOINT mesh_storage_retry"
 # Alembic's INSERT of a first revision returns only the constant that it has sent.
 _RECORDS_REVISION = re.compile(r"INSERT INTO \S+ \(version_num\) VALUES \('[^']*'\) RETURNING \S+\.version_num")
@@ -170,7 +175,12 @@ def _try_statement(connection: sqlalchemy.Connection, statement: str) -> bool:
 
 
 def log_retry(subject: str) -> None:
-    logger.warning("retrying %s, which was rolled back after a lock timeout", subject, extra={"event": "retry"})
+    logger.warning(
+        "retrying %s, which was rolled back after a lock timeout. %s",
+        subject,
+        AUTOVACUUM_ADVICE,
+        extra={"event": "retry"},
+    )
 
 
 def describe_partial_commit(revision: str | None, detail: str = "") -> StorageTimeoutError:
@@ -178,7 +188,16 @@ def describe_partial_commit(revision: str | None, detail: str = "") -> StorageTi
         f"revision {revision} hit the lock timeout after it had committed part of its work, and the rest cannot be "
         "retried, for example because it has read rows. Its statements up to its last commit are committed, but the "
         f"revision is not recorded. {detail}End the blocking transactions, undo the committed part unless it is safe "
-        "to repeat, and run the migration again"
+        f"to repeat, and run the migration again. {AUTOVACUUM_ADVICE}"
+    )
+
+
+def _describe_rollback(revision: str | None) -> StorageTimeoutError:
+    return StorageTimeoutError(
+        f"revision {revision} hit the lock timeout and cannot be retried, because it rolled back the caller's whole "
+        "transaction, as a Session does when its flush fails. Repeat everything in that transaction that was not "
+        "committed. To allow retries, supply a connection that is not in a transaction, or use and commit a "
+        'Session(bind, join_transaction_mode="create_savepoint")'
     )
 
 
@@ -211,14 +230,24 @@ def in_savepoint(connection: sqlalchemy.Connection, get_revision: Callable[[], s
     """Do the same for all revisions together, in the caller's transaction, which a revision may commit."""
     _listen(connection.engine)
     connection.exec_driver_sql(_SAVEPOINT)
+    is_rolled_back = False
+
+    def note_rollback(_connection: object) -> None:
+        nonlocal is_rolled_back
+        is_rolled_back = True
+
+    sqlalchemy.event.listen(connection, "rollback", note_rollback)
     try:
         yield
     except BaseException as error:
         if not connection.invalidated and not _try_statement(connection, f"ROLLBACK TO {_SAVEPOINT}"):
             connection.connection.rollback()
             if runner.is_lock_timeout(error):
-                raise describe_partial_commit(get_revision()) from error
+                describe = _describe_rollback if is_rolled_back else describe_partial_commit
+                raise describe(get_revision()) from error
         raise
+    finally:
+        sqlalchemy.event.remove(connection, "rollback", note_rollback)
 
 
 def _listen(engine: sqlalchemy.Engine) -> None:
