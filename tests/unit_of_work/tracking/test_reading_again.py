@@ -260,3 +260,13 @@ def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, lo
         raw.execute("INSERT INTO units VALUES (9, '', 1)")
         assert 9 in list_ids(uow.repository(Rack).get(1, load=[Rack.units]).units)
         assert list_ids(selected) == [2]
+
+
+def test_changes_of_a_filtered_list_are_stored_after_an_unfiltered_read(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
+        selected = rack.units
+        uow.repository(Rack).get(1, load=[Rack.units])
+        selected.clear()
+        selected.append(Unit(id=9))
+    assert list_ids(rack.units) == list_ids(storage.repository(Rack).get(1, load=[Rack.units]).units) == [1, 9]
