@@ -79,6 +79,12 @@ _LOG_MISSING = (
     "the owner, run DROP TABLE IF EXISTS mesh_changes, mesh_changes_epoch, mesh_revision, mesh_alembic_version; and "
     "upgrade again, which keeps all other data."
 )
+_WRONG_SCHEMA = "this function is for the tables of mesh_storage only"  # The trigger functions raise this message.
+_SCHEMA_MOVED = (
+    "A trigger expects the tables of mesh_storage in another schema. If you have renamed the schema or moved the "
+    "tables, run, as their owner: mesh-storage repair. If a watched application table still fails, call watch_table "
+    "for it again."
+)
 _CORRUPT = "The server found corrupt data: check the server log, and restore a backup."
 _ADVICE = {
     "0A000": "The server does not support this operation; for the limits of a distributed database, see docs/citus.md.",
@@ -264,6 +270,9 @@ def _find_advice(error: psycopg.Error, sqlstate: str) -> str | None:
         return _POLICY_ADVICE
     if sqlstate == NOT_SUPPORTED and _LOCAL_JOIN in (error.diag.message_primary or ""):
         return _LOCAL_JOIN_ADVICE
+    is_of_watched_table = sqlstate in ("3F000", "42883") and ".mesh_log_change(" in (error.diag.internal_query or "")
+    if is_of_watched_table or error.diag.message_primary == _WRONG_SCHEMA:
+        return _SCHEMA_MOVED
     is_of_log = sqlstate == "42P01" and re.search(r"\bmesh_changes(_epoch)?\b", error.diag.message_primary or "")
     return _LOG_MISSING if is_of_log else _ADVICE.get(sqlstate)
 

@@ -143,7 +143,11 @@ class ReplicaRequirements:
         if self.after is None or self.is_met(primary):
             return True
         if primary.position.system != self.after.system:
-            raise InvalidInputError("after is a position from another database cluster", field="after")
+            raise InvalidInputError(
+                "after is a position from another database cluster; if the database has moved, discard the position "
+                "and take a new one with storage.position()",
+                field="after",
+            )
         if primary.standby or primary.position.timeline < self.after.timeline:
             return False
         raise ConflictError(

@@ -283,6 +283,34 @@ REPAIR = f"""
     END $do$
 """
 """Recreates and enables the missing or disabled triggers of watched application tables."""
+MOVED_SCHEMA = """(
+    SELECT relnamespace, nspname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+    JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE tgrelid = to_regclass('mesh_state') AND tgname = 'mesh_state_version'
+    AND strpos(prosrc, quote_literal(quote_ident(nspname) || '.mesh_version_seq')) = 0
+)"""
+"""Selects the library's schema and the source of a trigger function, if that source names another schema."""
+FOLLOW_SCHEMA = f"""
+    DO $do$
+    DECLARE step text;
+    BEGIN
+        FOR step IN
+            SELECT DISTINCT replace(
+                pg_get_functiondef(tgfoid), former || '.mesh_log_change(', quote_ident(nspname) || '.mesh_log_change('
+            )
+            FROM {MOVED_SCHEMA} AS moved, pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid,
+                substring(pg_proc.prosrc, 'number := (.*?)[.]mesh_log_change[(]') AS former
+            WHERE tgname IN ('{ROWS}', '{OF_PARTITIONS}') AND pg_has_role(proowner, 'USAGE')
+            AND strpos(moved.prosrc, quote_literal(former || '.mesh_version_seq')) > 0
+            -- Another installation may have taken the former name.
+            AND (pronamespace = moved.relnamespace OR NOT EXISTS (
+                SELECT FROM pg_tables WHERE quote_ident(schemaname) = former AND tablename = 'mesh_changes'
+            ))
+        LOOP EXECUTE step; END LOOP;
+    END $do$
+"""
+"""Points watched tables at the library's renamed schema. It must run while the library's functions have the old name.
+"""
 NAMES = f"""
     SELECT DISTINCT nspname || '.' || relname FROM {_WATCHED} AS watched
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace ORDER BY 1
