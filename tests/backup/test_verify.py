@@ -9,7 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from mesh_storage import InvalidInputError, MeshStorage, Settings, UnavailableError, backup
+from mesh_storage import (
+    InvalidInputError,
+    Manifest,
+    MeshStorage,
+    MeshStorageError,
+    Node,
+    Settings,
+    UnavailableError,
+    backup,
+)
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import Progress, verifying
 from mesh_storage.cli import Exit, main
@@ -159,3 +168,21 @@ def test_verify_requests_double_backup_size_and_logs_no_restore_event(
     events = [vars(record).get("event") for record in caplog.records]
     assert "backup" in events
     assert "restore" not in events
+
+
+def test_metadata_of_file_managers_is_ignored(backup_copy):
+    expected = Manifest.read(backup_copy)
+    for name in (".DS_Store", "dump/._toc.dat", "dump/@eaDir/toc.dat@SynoEAStream", "Thumbs.db", "dump/Desktop.ini"):
+        (backup_copy / name).parent.mkdir(exist_ok=True)
+        (backup_copy / name).write_bytes(b"metadata")
+    assert backup.verify(backup_copy) == expected
+
+
+def test_failed_verification_says_how_to_keep_the_dump_of_a_damaged_database(storage, raw, tmp_path):
+    raw.execute("SET session_replication_role = replica")  # This skips the foreign key.
+    storage.nodes.add(Node(name="damaged", ip_address="10.0.0.1"))
+    raw.execute("UPDATE nodes SET mesh_id = 'missing'")
+    with pytest.raises(MeshStorageError, match=r"the dump was removed.*without --verify"):
+        storage.backup(tmp_path / "backup", verify=True)
+    assert [*tmp_path.iterdir()] == []
+    assert storage.backup(tmp_path / "backup").rows["nodes"] >= 1
