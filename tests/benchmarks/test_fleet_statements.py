@@ -17,7 +17,7 @@ import pytest
 from benchmarks.fleet.features import FeatureService, prepare_database
 from benchmarks.fleet.plan import FEATURES, Plan, format_node_id
 from benchmarks.fleet.server import BundledServer, create_database, start_server
-from mesh_storage.aio._direct import delivery_poller
+from mesh_storage.aio._direct.poll_schedule import AsyncPollTimer
 
 pytestmark = pytest.mark.heavy
 
@@ -38,12 +38,12 @@ async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
     nodes = [format_node_id(number) for number in range(plan.online)]
     turns = asyncio.Semaphore(0)
     is_between_polls = asyncio.Event()
-    wait_for_timer = delivery_poller._wait_for_next_poll
+    wait_for_timer = AsyncPollTimer.wait
 
-    async def wait_for_turn(previous_start: float) -> float:
+    async def wait_for_turn(timer: AsyncPollTimer, waiters: int) -> None:
         is_between_polls.set()
         await turns.acquire()
-        return await wait_for_timer(previous_start)
+        await wait_for_timer(timer, waiters)
 
     async def count(phase: Awaitable[object]) -> float:
         with log.open() as lines:
@@ -71,7 +71,7 @@ async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
             turns.release()
         await receivers
 
-    delivery_poller._wait_for_next_poll = wait_for_turn  # This process runs only one fleet.
+    AsyncPollTimer.wait = wait_for_turn  # This process runs only one fleet.
     async with FeatureService.open(url, plan) as service:
         receivers = asyncio.gather(*map(receive, nodes))
         # These calls queue behind the first claims, and open the pool's connections.

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -75,6 +76,11 @@ def start_detached(work: Callable[[], Coroutine[Any, Any, None]], clean_up: Call
     `clean_up` is called when the task ends, even if the task is cancelled before its first step.
     """
     Context().run(_in_background, work()).add_done_callback(lambda _: clean_up())
+
+
+def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
+    """Return a function with which any thread can call `callback` in the running event loop."""
+    return partial(running_loop().call_soon_threadsafe, callback)
 
 
 async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:

@@ -75,6 +75,11 @@ def start_detached(work: Callable[[], None], clean_up: Callable[[], None]) -> No
     threading.Thread(target=Context().run, args=(run,), name="mesh_storage direct calls", daemon=True).start()
 
 
+def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
+    """Return `callback` itself. Only the async API has to pass a call to an event loop."""
+    return callback
+
+
 def wait_at_most(started: Future[Any], seconds: float) -> None:
     """Wait up to `seconds` for background work, which keeps running afterward."""
     _wait_for_all([started], seconds)

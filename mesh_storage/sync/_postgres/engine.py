@@ -11,8 +11,11 @@ import sqlalchemy
 from sqlalchemy import event
 
 from mesh_storage._postgres.connect.engine_options import engine_arguments
+from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import connection_refused
 from mesh_storage.sync._postgres.deadline_connection import DeadlineConnection
+
+_NOTIFY_TIMEOUT_S = 2.0
 
 
 def connect(arguments: Mapping[str, Any]) -> DeadlineConnection:
@@ -30,6 +33,13 @@ def connect(arguments: Mapping[str, Any]) -> DeadlineConnection:
         connection.deadline = None  # The connect deadline no longer applies.
         return connection
     raise failure from cause
+
+
+def connect_for_notifications(server: Server) -> DeadlineConnection:
+    """Open the connection of the `notify` setting, which gives up soon on a server that has stopped responding."""
+    connection = connect(server.connect)
+    connection.response_timeout = _NOTIFY_TIMEOUT_S
+    return connection
 
 
 def create_engine(connect: dict[str, Any], kind: type[DeadlineConnection] = DeadlineConnection) -> sqlalchemy.Engine:
