@@ -114,7 +114,8 @@ def _locate(connection: Connection) -> Location:
     if not path:
         raise ConfigurationError(
             "the search_path of the connection contains no existing schema that may be used; create it, or grant "
-            "USAGE on it"
+            "USAGE on it. If you have renamed the schema, add its new name to the search_path instead, and run: "
+            "mesh-storage repair"
         )
     marked = next((namespace for namespace, relations in path.items() if VERSION_TABLE in relations), None)
     namespace = marked or _find_unversioned_schema(path)

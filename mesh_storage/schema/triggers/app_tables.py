@@ -287,7 +287,8 @@ MOVED_SCHEMA = """(
     SELECT relnamespace, nspname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
     JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE tgrelid = to_regclass('mesh_state') AND tgname = 'mesh_state_version'
-    AND strpos(prosrc, quote_literal(quote_ident(nspname) || '.mesh_version_seq')) = 0
+    -- The name may have been quoted under another value of quote_all_identifiers.
+    AND strpos(replace(prosrc, '"', ''), replace(quote_literal(nspname || '.mesh_version_seq'), '"', '')) = 0
 )"""
 """Selects the library's schema and the source of a trigger function, if that source names another schema."""
 FOLLOW_SCHEMA = f"""
