@@ -22,7 +22,14 @@ from mesh_storage._features.messaging import receipts
 from mesh_storage._features.messaging.sql import settle as settle_sql
 from mesh_storage._features.messaging.sql.ack import ACK_WITH_RESULTS
 from mesh_storage._features.messaging.sql.claim import claim_each, read_delivery
-from mesh_storage._features.messaging.types import MAX_ATTEMPTS, Delivery, check_delay, check_lease, check_receiver
+from mesh_storage._features.messaging.types import (
+    MAX_ATTEMPTS,
+    Delivery,
+    check_delay,
+    check_lease,
+    check_receiver,
+    get_message_id,
+)
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._postgres.statement import Parameters, Row, Step
@@ -192,7 +199,7 @@ def _leases_of(claims: Row, receiver: object, value: object) -> dict[Row, Row]:
     leases: dict[Row, Row] = {}
     for claim in claims:
         if isinstance(claim, Delivery):
-            name, message_id, token = claim.receiver, claim.message.id, claim.token
+            name, message_id, token = claim.receiver, get_message_id(claim), claim.token
         elif isinstance(claim, str):
             try:
                 name, message_id, token = receipts.decode(claim)

@@ -4,14 +4,14 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
-from mesh_storage._features.messaging.types import Delivery
+from mesh_storage._features.messaging.types import Delivery, get_message_id
 
 LeaseId: TypeAlias = tuple[str, str, int]
 """The receiver, message id and token of a claim."""
 
 
 def identify_lease(delivery: Delivery) -> LeaseId:
-    return delivery.receiver, delivery.message.id, delivery.token
+    return delivery.receiver, get_message_id(delivery), delivery.token
 
 
 @dataclass(eq=False, slots=True)

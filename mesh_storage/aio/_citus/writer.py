@@ -11,7 +11,7 @@ from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
 from mesh_storage._features.messaging.handler_call import identify_lease
 from mesh_storage._features.messaging.sql import ack, delete, enqueue, settle
-from mesh_storage._features.messaging.types import Delivery
+from mesh_storage._features.messaging.types import Delivery, get_message_id
 from mesh_storage._features.nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
 from mesh_storage._postgres.insert_template import InsertTemplate
 from mesh_storage._postgres.statement import Parameters, Row, Step
@@ -78,7 +78,7 @@ class AsyncCitusWriter(AsyncWriter):
         if not await self._transaction.execute(ack.ACK_ONE, settle.lease(delivery)):
             return []
         await self.record_results([delivery], result)
-        return [(delivery.receiver, delivery.message.id)]
+        return [(delivery.receiver, get_message_id(delivery))]
 
     async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
         await self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])

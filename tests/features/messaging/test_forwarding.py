@@ -73,7 +73,7 @@ def test_renamed_delivery_can_be_settled(storage, action, in_handler):
         handle(storage, *storage.messages.claim("b"))
     assert list_forwarded(storage) == [("m/1", b"a>b")]
     assert [delivery.reason for delivery in storage.messages.deliveries("b").items] == ["bad"] * (action == "bury")
-    assert len(storage.messages.results("m").items) == (action == "result")
+    assert len(storage.messages.results("m").items) == (action in {"result", "bury"})
 
 
 def test_lease_of_a_renamed_delivery_is_renewed(storage, raw):
@@ -92,7 +92,7 @@ def test_lease_of_a_renamed_delivery_is_renewed(storage, raw):
 
 def test_unpickled_delivery_can_be_acknowledged(storage):
     storage.messages.send(packet())
-    assert storage.messages.ack(pickle.loads(pickle.dumps(storage.messages.claim("b"))))
+    assert storage.messages.ack(pickle.loads(pickle.dumps(storage.messages.claim("b"))))  # noqa: S301
 
 
 @pytest.mark.parametrize("first", ["direct", "concurrent", "unit of work"])

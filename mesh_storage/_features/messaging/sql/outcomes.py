@@ -13,7 +13,7 @@ from typing import Literal
 from mesh_storage._features.messaging.sql.claim import HAS_EXPIRED
 from mesh_storage._features.messaging.sql.common import ByReceivers, find_messages, is_listed, statement
 from mesh_storage._features.messaging.sql.settle import join_leases, lease_rows, unnest_rows
-from mesh_storage._features.messaging.types import Delivery, State
+from mesh_storage._features.messaging.types import Delivery, State, get_message_id
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
 from mesh_storage._postgres.index_access import as_filter
 from mesh_storage._postgres.insert_template import InsertTemplate
@@ -236,7 +236,7 @@ STORED = statement(f"SELECT statement_timestamp(), ARRAY({find_messages('id')})"
 def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
     return {
         "receiver": [delivery.receiver for delivery in deliveries],
-        "message_id": [delivery.message.id for delivery in deliveries],
+        "message_id": [get_message_id(delivery) for delivery in deliveries],
         "token": [delivery.token for delivery in deliveries],
     }
 

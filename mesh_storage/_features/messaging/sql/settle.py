@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import cache
 
 from mesh_storage._features.messaging.sql.common import ByReceivers, is_delivery, is_lane, statement
-from mesh_storage._features.messaging.types import Delivery
+from mesh_storage._features.messaging.types import Delivery, get_message_id
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
 from mesh_storage._postgres.index_access import as_filter
 from mesh_storage._postgres.statement import Row, Statement
@@ -179,13 +179,13 @@ def leases(deliveries: Sequence[Delivery]) -> dict[str, object]:
         "receiver": [delivery.receiver for delivery in deliveries]
         if has_many_receivers(deliveries)
         else deliveries[0].receiver,
-        "message_id": [delivery.message.id for delivery in deliveries],
+        "message_id": [get_message_id(delivery) for delivery in deliveries],
         "token": [delivery.token for delivery in deliveries],
     }
 
 
 def lease(delivery: Delivery) -> dict[str, object]:
-    return {"receiver": delivery.receiver, "message_id": delivery.message.id, "token": delivery.token}
+    return {"receiver": delivery.receiver, "message_id": get_message_id(delivery), "token": delivery.token}
 
 
 def claim_arrays(claims: Sequence[Row]) -> dict[str, object]:

@@ -14,7 +14,7 @@ from mesh_storage._features.messaging.sql import ack as ack_sql
 from mesh_storage._features.messaging.sql import batches as batches_sql
 from mesh_storage._features.messaging.sql import claim as claim_sql
 from mesh_storage._features.messaging.sql import settle as settle_sql
-from mesh_storage._features.messaging.types import Delivery
+from mesh_storage._features.messaging.types import Delivery, get_message_id
 from mesh_storage._postgres.types.timestamps import MAX_TIME
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import is_single_server, load_shard_map
@@ -84,12 +84,12 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         parameters = {
             **settle_sql.lease(delivery),
             "next_receiver": following.receiver,
-            "next_message_id": following.message.id,
+            "next_message_id": get_message_id(following),
             "next_token": following.token,
             "attempts": following.attempts,
         }
         # Lock the two deliveries in the same order as `cancel` and `delete`, which prevents a deadlock with them.
-        next_first = (following.receiver, following.message.id) < (delivery.receiver, delivery.message.id)
+        next_first = (following.receiver, get_message_id(following)) < (delivery.receiver, get_message_id(delivery))
         statement = ack_sql.ack_and_attempt(many_receivers=many_receivers, next_first=next_first)
         (counts,) = await self._transaction.fetch_all(statement, parameters)
         held, attempted = reversed(counts) if next_first else counts
