@@ -1,6 +1,6 @@
 """Run threads and tasks while sessions and servers are killed, frozen, restarted and replaced.
 
-The test suite includes a one-minute run. `make chaos` runs longer and prints the results.
+The test suite includes a one-minute run with and without `notify`. `make chaos` runs longer and prints the results.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from itertools import product
 from typing import Any
 
@@ -24,6 +25,7 @@ from tests.chaos.direct_worker import KINDS, WRITES, DirectWorker, Poller
 from tests.chaos.disturber import APPLICATION, Disturber
 from tests.chaos.failures import SEED
 from tests.chaos.history import TOLERANCE_S, Record, Starvation
+from tests.chaos.listener_killer import kill_listeners
 from tests.chaos.sync_adapter import InThread, finish, sleep_in_thread
 from tests.chaos.worker import CONNECT_TIMEOUT_S, LOCK_TIMEOUT_S, POOL_TIMEOUT_S, STATEMENT_TIMEOUT_S, Worker
 from tests.support.postgres_servers import Cluster
@@ -186,7 +188,12 @@ def remaining(cluster: Cluster, what: str, number: int, seconds: float = 10) -> 
 
 
 @pytest.mark.timeout(SECONDS + 180)
-def test_acknowledged_commits_survive_server_crashes_and_failovers(cluster: Cluster) -> None:
+@pytest.mark.parametrize("notify", [False, True], ids=["polling", "notify"])
+def test_acknowledged_commits_survive_server_crashes_and_failovers(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, notify: bool
+) -> None:
+    monkeypatch.setenv("MESH_STORAGE_NOTIFY", str(notify))
+    sessions = SESSIONS + (len(WORKERS) if notify else 0)  # Each storage listens outside its pool.
     print(f"\nCHAOS_SEED={SEED}")
     record = Record()
     load = Load(cluster, record)
@@ -194,9 +201,11 @@ def test_acknowledged_commits_survive_server_crashes_and_failovers(cluster: Clus
 
     def check() -> None:
         record.expect_none("in a transaction", remaining(cluster, "AND xact_start IS NOT NULL", 0))
-        record.expect_none("beyond the pools", remaining(cluster, "", SESSIONS)[SESSIONS:])
+        record.expect_none("beyond the pools", remaining(cluster, "", sessions)[sessions:])
 
-    load.run(lambda: Disturber(cluster, record, SEED).disturb(SECONDS), check)
+    with kill_listeners(cluster.url) if notify else nullcontext(list[int]()) as ports:
+        load.run(lambda: Disturber(cluster, record, SEED).disturb(SECONDS), check)
+    record.disturbances["listener killed"] = len(ports)
     record.expect_none("after close", remaining(cluster, "", 0))
     if not eventually(lambda: sockets() <= before, seconds=10):  # Wait for abandoned connection attempts to end.
         record.fault(f"{sockets() - before} sockets are still open")
@@ -208,6 +217,7 @@ def test_acknowledged_commits_survive_server_crashes_and_failovers(cluster: Clus
     assert {"acknowledged", "no"} <= outcomes, figures
     assert (load.complaints, load.in_use, record.faults) == ([], {"threads": 0, "tasks": 0}, []), figures
     assert not any(record.wrong.values()), record.wrong
+    assert not notify or len(set(ports)) == 2, "the storages must listen both before and after the failover"
     calls = product(WORKERS, KINDS + DEVICE_KINDS, (False, True))
     assert all(record.succeeded_within[side] for side in WORKERS), figures
     assert [call for call in calls if not record.succeeded[call]] == [], figures
