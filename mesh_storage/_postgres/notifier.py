@@ -12,7 +12,7 @@ import math
 import socket
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from contextvars import Context
 from typing import Any
 from zlib import crc32
@@ -24,7 +24,7 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util import clock, platforms
 from mesh_storage._util.backoff import Backoff
-from mesh_storage._util.fork_safety import keep_for_parent, renew_after_fork
+from mesh_storage._util.fork_safety import Process, keep_for_parent, renew_after_fork
 from mesh_storage.errors import MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
@@ -41,6 +41,7 @@ _CHECK_S = 5.0
 _FIRST_RETRY_S = 0.05
 _LONGEST_RETRY_S = 2.0
 _SILENT_FAILURES = 3
+_GIVE_WAY_S = 30.0
 _CLOSE_S = 0.1
 """How long `close` waits for the last notification to be sent."""
 
@@ -51,6 +52,10 @@ Wake = Callable[[set[str]], object]
 def choose_channel(receiver: str) -> str:
     """Return the receiver's channel. Any role may listen, so a channel reveals only eight bits of a checksum."""
     return _CHANNELS[crc32(receiver.encode()) % len(_CHANNELS)]
+
+
+class _ForkedError(Exception):
+    """Under gevent, the thread is a greenlet that survives a fork. It must leave the parent's sockets alone."""
 
 
 class Notifier:
@@ -80,6 +85,7 @@ class Notifier:
         self._thread: threading.Thread | None = None
         self._alarm: socket.socket | None = None
         self._is_alarmed = False
+        self._retry_at = -math.inf
         self._connection: psycopg.Connection[Any] | None = None
         self._backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
@@ -101,6 +107,13 @@ class Notifier:
 
     def forget(self, wake: Wake) -> None:
         self._listeners.pop(wake, None)
+
+    def give_way(self) -> None:
+        """Disconnect for a while, because the server has refused a connection that a caller needs."""
+        self._retry_at = clock.now() + _GIVE_WAY_S
+        if self._alarm is not None:
+            self._warn("the server allows no more connections; allow one more for each storage")
+            self._wake_thread()
 
     def close(self) -> None:
         """Send the pending notifications and disconnect. If the server is slow, the thread finishes alone."""
@@ -128,14 +141,14 @@ class Notifier:
         except OSError as error:
             self._warn(error)
             return
-        with alarms, alarm:
+        with alarms, alarm, suppress(_ForkedError):
             alarm.setblocking(False)
             self._alarm = alarm
             while True:
                 self._try_to_serve(alarms)
-                end = clock.now() + self._backoff.next_pause()
-                while not self._is_closed and clock.now() < end:
-                    _wait(alarms, end)
+                self._retry_at = max(self._retry_at, clock.now() + self._backoff.next_pause())
+                while not self._is_closed and clock.now() < self._retry_at:
+                    _wait(alarms, self._retry_at)
                 if self._is_closed:
                     return
 
@@ -143,21 +156,28 @@ class Notifier:
         if (server := self._get_server()) is None:  # A lazy storage is still opening.
             self._backoff.reset()
             return
+        process = Process.current
         try:
-            with closing(self._connect(server)) as self._connection:
-                self._serve(self._connection, alarms, can_listen=server.local_parameters is None)
+            connection = self._connection = self._connect(server)
+            try:
+                self._serve(connection, alarms, can_listen=server.local_parameters is None)
+            finally:
+                if process.is_inherited:
+                    raise _ForkedError
+                connection.close()
         except (MeshStorageError, psycopg.Error, OSError) as error:
             logger.debug("notifications failed: %s", translate(error))
             if self._backoff.failures >= _SILENT_FAILURES and not self._is_closed:
                 self._warn(translate(error))
 
     def _serve(self, connection: psycopg.Connection[Any], alarms: socket.socket, *, can_listen: bool) -> None:
-        """Notify and listen until the storage is closed, or the server has changed its role."""
+        """Notify and listen until the storage is closed, or the connection should be given up."""
         heard: set[str] = set()
         role = _read_role(connection)
         check_at = clock.now() + _CHECK_S
         send_at = -math.inf
-        while True:
+        process = Process.current
+        while clock.now() >= self._retry_at and not process.is_inherited:
             is_last = self._is_closed
             if is_last or clock.now() >= send_at:
                 send_at = max(send_at, clock.now() - _BURST_S) + self._send(connection)
@@ -206,7 +226,7 @@ class Notifier:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "the setting 'notify' is not working, so messages wait for the next poll: %s",
+                "messages wait for the next poll for as long as 'notify' is unavailable: %s",
                 str(reason),
                 extra={"event": "notify"},
             )
@@ -221,5 +241,9 @@ def _wait(alarms: socket.socket, until: float, *others: int) -> None:
     poll = platforms.create_poll()
     for fileno in (alarms.fileno(), *others):
         poll.register(fileno, platforms.POLLIN)
-    if alarms.fileno() in dict(poll.poll(math.ceil(max(0.0, until - clock.now()) * 1000))):
+    process = Process.current
+    ready = dict(poll.poll(math.ceil(max(0.0, until - clock.now()) * 1000)))
+    if process.is_inherited:
+        raise _ForkedError
+    if alarms.fileno() in ready:
         alarms.recv(4096)

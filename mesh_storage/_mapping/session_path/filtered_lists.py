@@ -32,7 +32,7 @@ class FilteredLists:
                 before, now = _by_id(known), _by_id(collection_adapter(collection))
                 if before.keys() != now.keys() and name in vars(entity):
                     known[:] = now.values()
-                    present = vars(entity)[name]
+                    present = getattr(entity, name)
                     removed = before.keys() - now.keys()
                     members = _by_id(collection_adapter(present)) | {key: now[key] for key in now if key not in before}
                     refill(present, [member for key, member in members.items() if key not in removed])

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
-from functools import partial
 from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -80,7 +79,8 @@ def start_detached(work: Callable[[], Coroutine[Any, Any, None]], clean_up: Call
 
 def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
     """Return a function with which any thread can call `callback` in the running event loop."""
-    return partial(running_loop().call_soon_threadsafe, callback)
+    loop = running_loop()
+    return lambda argument: loop.call_soon_threadsafe(callback, argument)
 
 
 async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:
