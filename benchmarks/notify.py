@@ -1,4 +1,4 @@
-"""Measure the latency between processes, and the cost of the setting `notify`. benchmarks/README.md has the method."""
+"""Measure the latency between processes, and the cost of the setting `notify`."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def _compare(measure: Callable[..., float]) -> float:
 
 
 def format_table(results: dict[str, Any]) -> str:
-    """Return the manual's table of the recorded results. The README has the latency of `consume`."""
+    """Return the manual's table of the recorded results."""
     latency = results["latency"]
     rows = [
         ["Median latency of `subscribe`", f"{latency['subscribe, notify'] / latency['subscribe']:.2f}"],
