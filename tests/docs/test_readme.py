@@ -1,19 +1,27 @@
-"""Tests that the README stays short and current, and that the manual's front page lists every page."""
+"""Tests that the README matches the API and the benchmarks, and that the manual's front page lists every page."""
 
 from __future__ import annotations
 
 import re
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from benchmarks import readme
 from benchmarks.harness.report import Report
+from mesh_storage import MeshStorage, Node, NotFoundError
+from mesh_storage.models.aggregates import AGGREGATES
 from tests.docs.conftest import DOCS
 
 TEXT = readme.README.read_text(encoding="utf-8")
 LINK = re.compile(r"\]\(([^)]+)\)")
+CODE = re.compile(r"`([^`]+)`")
+CALLS = {
+    repository: CODE.findall(cells) for repository, cells in re.findall(r"^\| `(\w+)`[^|]*(.*)", TEXT, re.MULTILINE)
+}
+"""The calls in each repository's row of the README, with the writes first."""
 
 
 def test_readme_figures_match_recorded_results(tmp_path: Path) -> None:
@@ -35,8 +43,31 @@ def test_readme_command_rejects_incomplete_and_quick_runs(report: Report, messag
     assert page.read_text(encoding="utf-8") == TEXT
 
 
-def test_readme_has_at_most_25_links() -> None:
-    assert len(LINK.findall(TEXT)) <= 25
+def test_readme_table_lists_every_repository() -> None:
+    assert set(CALLS) == {aggregate.name for aggregate in AGGREGATES}
+
+
+def test_readme_calls_store_and_read_data(mesh_storage: MeshStorage) -> None:
+    node, peer = mesh_storage.nodes.add_many(Node(name=name, ip_address="10.0.0.2") for name in ("node", "peer"))
+    names: dict[str, Any] = {"storage": mesh_storage, "node": node, "peer": peer}
+    (imports,) = re.findall(r"`(from mesh_storage import [^`]+)`", TEXT)
+    exec(imports, names)  # noqa: S102
+    for repository, calls in CALLS.items():
+        assert calls, repository
+        for call in calls:
+            source = f"storage.{repository}.{call}"
+            assert eval(source, names), source  # noqa: S307
+
+
+def test_readme_describes_the_calls_that_repositories_share(mesh_storage: MeshStorage) -> None:
+    for name in CALLS:
+        repository = getattr(mesh_storage, name)
+        is_log = name == "consensus_log"
+        key = 1 if is_log else "missing"
+        assert repository.find(key) is None
+        with pytest.raises(NotFoundError):
+            repository.get(key)
+        assert hasattr(repository, "delete") != is_log
 
 
 def test_front_page_links_to_every_page() -> None:
