@@ -22,19 +22,14 @@ from benchmarks.workloads import (
     direct_calls,
     growth,
     listeners,
-    long_polls,
     nodes,
-    planning,
     raft,
     single,
-    startup,
     telemetry,
     threads,
     versions,
     watched_tables,
-    watching,
 )
-from benchmarks.workloads.limits import MEASUREMENTS
 
 ROWS = 200_000
 QUICK_ROWS = 2_000
@@ -52,16 +47,12 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _compare_with_baselines(given: argparse.Namespace, report: Report, workloads: list[Workload], rounds: int) -> None:
-    parts = {
-        **MEASUREMENTS,
-        **long_polls.MEASUREMENTS,
-        **watching.MEASUREMENTS,
-        **telemetry.MEASUREMENTS,
-        **caching.MEASUREMENTS,
-        **delivery.MEASUREMENTS,
+    measurements = {
+        name: measurement
+        for module in (telemetry, caching, delivery, watched_tables, raft, listeners)
+        for name, measurement in module.MEASUREMENTS.items()
+        if given.only in name
     }
-    parts |= {**watched_tables.MEASUREMENTS, **raft.MEASUREMENTS, **listeners.MEASUREMENTS}
-    measurements = {name: measurement for name, measurement in parts.items() if given.only in name}
     step = partial(_step, report, given.json)
     with durable_database() as database:
         if workloads or measurements:
@@ -108,7 +99,7 @@ def _sizes(given: argparse.Namespace) -> list[int]:
 def _find_workloads() -> list[Workload]:
     if not direct_calls.WORKLOADS:
         print("skipping the throughput of direct calls: psycopg-pool is not installed")
-    modules = [direct_calls, single, bulk, raft, threads, versions, planning, startup]
+    modules = [direct_calls, single, bulk, raft, threads, versions]
     try:
         from benchmarks.workloads import aio, application_models
     except ImportError as error:

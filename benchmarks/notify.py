@@ -34,7 +34,6 @@ _RECEIVERS = ("consume", "consume, notify", "subscribe", "subscribe, notify", PE
 _MESSAGES_PER_SECOND = 5
 _WARM_UP = 5
 _SENDERS = 16
-_ROUNDS = 5
 
 Work = Callable[[], Awaitable[object]]
 
@@ -107,7 +106,7 @@ def _measure_senders(url: str, *, notify: bool) -> float:
     with MeshStorage.open(settings=Settings(url=SecretStr(url), notify=notify)) as storage:
 
         def send(sender: int) -> int:
-            return len([storage.messages.send(_create_message(f"node-{sender}")) for _ in range(500)])
+            return len([storage.messages.send(_create_message(f"node-{sender}")) for _ in range(200)])
 
         started = time.monotonic()
         with ThreadPoolExecutor(_SENDERS) as threads:
@@ -121,10 +120,10 @@ def _measure_fleet(*, notify: bool) -> float:
     return cpu.client + cpu.server
 
 
-def _compare(measure: Callable[..., float]) -> float:
+def _compare(measure: Callable[..., float], rounds: int) -> float:
     """Return the median ratio of a figure with `notify` to the same figure without it, in alternating order."""
     ratios = []
-    for number in range(_ROUNDS):
+    for number in range(rounds):
         figures = {notify: measure(notify=notify) for notify in (number % 2 == 0, number % 2 == 1)}
         print(f"{figures[True]:,.0f} with notify, {figures[False]:,.0f} without", flush=True)
         ratios.append(figures[True] / figures[False])
@@ -156,9 +155,9 @@ def main() -> None:
         if given.only in (None, "latency"):
             results["latency"] = {name: asyncio.run(_measure_latency(url, name, given.messages)) for name in _RECEIVERS}
         if given.only in (None, "senders"):
-            results["senders"] = _compare(partial(_measure_senders, url))
+            results["senders"] = _compare(partial(_measure_senders, url), rounds=31)
     if given.only in (None, "fleet"):
-        results["fleet"] = _compare(_measure_fleet)
+        results["fleet"] = _compare(_measure_fleet, rounds=5)
     print(text := json.dumps(results, indent=2))
     if given.record:
         RESULTS.write_text(text + "\n")

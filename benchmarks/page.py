@@ -26,15 +26,17 @@ _Results = TypeVar("_Results")
 RESULTS = Path(__file__).with_name("results.json")
 PAGES = (Path(__file__).parents[1] / "docs" / "performance.md", Path(__file__).with_name("README.md"))
 _NOT_MEASURED = "n/a"
+_IN_README = (
+    ("get one message", "psycopg"),
+    ("add 10,000 nodes and 50,000 routes", "psycopg, COPY"),
+)
 _CALLS = (
     ("store one message", "psycopg"),
     ("store one message", "SQLAlchemy ORM"),
-    ("get one message", "psycopg"),
-    ("get one message", "SQLAlchemy ORM"),
+    ("get one state", "psycopg"),
     ("async: store one message", "psycopg, asyncio"),
     ("store 10,000 messages by 1,000", "psycopg, arrays"),
     ("compare and set one state, 8 threads", "psycopg, 8 threads"),
-    ("add 10,000 nodes and 50,000 routes", "psycopg, COPY"),
 )
 """The workload and baseline of each row of the table "calls": the most common calls, and then clear losses."""
 _MODEL_CALLS = {
@@ -46,10 +48,6 @@ _MODEL_CALLS = {
 }
 """Maps a row's label to the names of its "application model:" workload and its "fallback:" workload."""
 _MEASUREMENTS = {
-    "long polls": {
-        "direct: long polls, server CPU": ("server CPU while no messages are sent", "{:.2f}% of a core"),
-        "direct: long polls, latency": ("time from `send` until `claim` returns, slowest of 50 messages", "{:.2f} s"),
-    },
     "Raft": {
         "a million log entries": ("appending 1,000,000 entries in batches of 1,000", "{:.1f} s"),
         "compaction of the log": ("the slowest append while 500,000 of 1,000,000 entries are compacted", "{:.0f} ms"),
@@ -123,12 +121,14 @@ def _direct_calls(report: Report) -> str:
             f"{1e6 / each.wall_baseline:,.0f}",
             format_throughput(each),
             *(_optional(report, each.workload, baseline, format_throughput) for baseline in (ASYNCPG, UNBATCHED)),
+            each.version,
         ]
         for each in report.comparisons
         if each.baseline == PSYCOPG
     ]
     head = ["Workload", "mesh_storage, calls/s", "psycopg pool, calls/s", "Relative to the psycopg pool"]
-    return markdown.table([*head, "Relative to asyncpg", f"Relative to `{UNBATCHED}`"], _required(rows, "direct calls"))
+    head += ["Relative to asyncpg", f"Relative to `{UNBATCHED}`", "Version"]
+    return markdown.table(head, _required(rows, "direct calls"))
 
 
 def _calls(report: Report) -> str:
@@ -140,23 +140,24 @@ def _calls(report: Report) -> str:
             f"{each.cpu_ours:.1f} / {each.cpu_baseline:.1f}",
             f"{each.cpu_ratio:.2f}",
             format_throughput(each),
+            each.version,
         ]
         for each in comparisons
     ]
-    head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio"]
+    head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio", "Version"]
     return markdown.table(head, rows, text_columns=2)
 
 
-def _startup(report: Report) -> str:
+def _other_comparisons(report: Report) -> str:
+    """Return the comparisons that no other table has: those with a workload's first baseline, and every loss."""
     rows = [
-        [
-            "CPU of importing `MeshStorage`, relative to SQLAlchemy's ORM with its PostgreSQL dialect",
-            f"{report.comparison('import mesh_storage').cpu_ratio:.2f}",
-        ],
-        ["memory for streaming all messages", f"{report.measurement('memory of streaming').value:.2f} MiB"],
-        ["opening `memory:` until the first result", f"{report.measurement('open memory:').value:.1f} s"],
+        [result.workload, result.baseline, f"{result.cpu_ratio:.2f}", format_throughput(result), result.version]
+        for result in report.comparisons
+        if not result.workload.startswith(("direct:", "application model:", "fallback:", "queue:"))
+        and (result.workload, result.baseline) not in (*_CALLS, *_IN_README)
+        and (result is report.comparison(result.workload) or result.throughput_ratio < 1)
     ]
-    return markdown.table(["Measurement", "Result"], rows, text_columns=2)
+    return markdown.table(["Workload", "Baseline", "CPU ratio", "Throughput ratio", "Version"], rows, text_columns=2)
 
 
 def _application_models(report: Report) -> str:
@@ -195,9 +196,9 @@ def _queues(report: Report) -> str:
             _optional(report, workload, baseline, format_throughput)
             for baseline in (plain.baseline, *peers, "its own consume")
         ]
-        rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios])
+        rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios, plain.version])
     head = ["Claim and acknowledge", "Client CPU per message, µs", "Plain psycopg on the same tables"]
-    return markdown.table([*head, *peers, "`consume`"], rows)
+    return markdown.table([*head, *peers, "`consume`", "Version"], rows)
 
 
 def _measurements(name: str, report: Report) -> str:
@@ -215,12 +216,11 @@ _TABLES: dict[str, Callable[[Report], str]] = {
     "environment": _environment,
     "direct calls": _direct_calls,
     "calls": _calls,
-    "startup": _startup,
     "application models": _application_models,
     "Session fallback": _session_fallback,
     "node listings": _node_listings,
     "queues": _queues,
-    "comparisons": Report.format_comparisons,
+    "comparisons": _other_comparisons,
     **{name: partial(_measurements, name) for name in _MEASUREMENTS},
 }
 _CHARTS: dict[str, Callable[[Report], str]] = {

@@ -1,4 +1,4 @@
-"""Write the headline figures of results.json and fleet.json into README.md.
+"""Write the headline figures of results.json, fleet.json and notify.json into README.md.
 
 python -m benchmarks.readme
 """
@@ -6,12 +6,14 @@ python -m benchmarks.readme
 from __future__ import annotations
 
 import argparse
+import json
 import re
 import sys
 import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
+from benchmarks import notify
 from benchmarks.fleet.page import UTILIZATION, find_largest_held
 from benchmarks.fleet.plan import COMMAND_EVERY_S, HEARTBEAT_EVERY_S
 from benchmarks.fleet.report import Result, group_by_series, load
@@ -38,6 +40,8 @@ def _format_figures(report: Report) -> str:
     writes = report.comparison("direct: heartbeat, 256 tasks", PSYCOPG)
     orm_read = report.comparison("get one message", "SQLAlchemy ORM")
     plain_read = report.comparison("get one message", "psycopg")
+    latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
+    notified = latency["consume, notify"]
     rows = [
         [
             "Durable heartbeats from 256 tasks, which the library batches",
@@ -52,8 +56,16 @@ def _format_figures(report: Report) -> str:
             ),
             f"{orm_read.cpu_ours:.0f} µs",
         ],
+        [
+            "From `send` to the handler in another process, with `notify`",
+            (
+                f"**{notified / latency[notify.PEER]:.2f} times** the median latency of {notify.PEER}, "
+                f"and {notified / latency['consume']:.2f} times that of the default, which polls"
+            ),
+            f"{notified:.1f} ms",
+        ],
     ]
-    return markdown.table(["Task", "Ratio in the same run", "Result"], rows, text_columns=3)
+    return markdown.table(["Task", "Ratio in the same run", f"Result of {writes.version}"], rows, text_columns=3)
 
 
 def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:

@@ -37,12 +37,11 @@ from mesh_storage import (
 
 JOIN_KEY = "an example, not a secret"
 BATCH = 1000
-Exchange = Callable[[MeshStorage, Network, dict[str, Node]], None]
 
 
-def main(description: str | None, exchange: Exchange) -> None:
+def main() -> None:
     """Simulate the day, print the report, and draw the network."""
-    options = arguments(description)
+    options = arguments(__doc__)
     network: Network = options.network
     url = os.environ.get("MESH_STORAGE_URL")
     if url:
@@ -53,12 +52,12 @@ def main(description: str | None, exchange: Exchange) -> None:
         with step("Starting a temporary PostgreSQL server"):
             storage = MeshStorage.open("memory:")
     with storage:
-        failure = run(storage, network, exchange)
+        failure = run(storage, network)
     picture = save(draw(network, failure), network.name, options.picture)
     print(f"\nA picture of it, to open in a browser: {picture}")
 
 
-def run(storage: MeshStorage, network: Network, exchange: Exchange) -> LinkFailure | None:
+def run(storage: MeshStorage, network: Network) -> LinkFailure | None:
     """Simulate one day of a network, print the report, and return the link failure, if there was one."""
     with step(f"Simulating a day of {in_short(network)}"):
         with storage.begin() as uow:
@@ -71,7 +70,7 @@ def run(storage: MeshStorage, network: Network, exchange: Exchange) -> LinkFailu
         with storage.begin() as uow:
             uow.runtime_config.put("gossip.interval_ms", 500)
             uow.runtime_config.put("gossip.fanout", min(3, len(nodes) - 1))
-        exchange(storage, network, nodes)
+        exchange_messages(storage, network, nodes)
         # Do not use `storage.run` here, because it retries automatically. A retry would read the log's last index
         # again, and could append the same entries a second time.
         with storage.begin() as uow:
@@ -281,4 +280,4 @@ def collect_facts(storage: MeshStorage, mesh_id: str, *, undone: bool) -> Facts:
 
 
 if __name__ == "__main__":
-    main(__doc__, exchange_messages)
+    main()

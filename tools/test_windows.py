@@ -61,7 +61,7 @@ def wine_environment() -> dict[str, str]:
 
 def install() -> None:
     """Install Windows Python with the versions of requirements.lock, unless an earlier run did."""
-    lock = (ROOT / "requirements.lock").read_text(encoding="utf-8")
+    lock = (ROOT / "tools" / "requirements.lock").read_text(encoding="utf-8")
     project = (ROOT / "pyproject.toml").read_bytes()
     state = hashlib.sha256(lock.encode() + REQUIREMENTS.read_bytes() + project).hexdigest()
     marker = HOME / ".installed"

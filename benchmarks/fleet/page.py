@@ -78,8 +78,8 @@ def _format_capacity(results: Sequence[Result]) -> str:
             row += [f"{held.repeats} \N{MULTIPLICATION SIGN} {held.plan.seconds:,} s", f"{held.command_p99:.2f} s"]
         if held and held.event_cpu:
             row += [f"{held.event_cpu.client:,.0f} µs", f"{held.event_cpu.server:,.0f} µs"]
-        rows.append(row + [_MISSING] * (len(head) - len(row)))
-    return markdown.table(head, rows)
+        rows.append(row + [_MISSING] * (len(head) - len(row)) + [runs[-1].version])
+    return markdown.table([*head, "Version"], rows)
 
 
 def _format_soaks(results: Sequence[Result]) -> str:

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter
 
 from benchmarks.fleet.plan import MAX_LATENCY_S, Plan
 from benchmarks.fleet.sample import REPEATED_BROADCAST
+from mesh_storage import __version__
 
 _FORBIDDEN_ERRORS = {REPEATED_BROADCAST, "HTTP 500", *(f"close code {code}" for code in (1007, 1008, 1009, 1011))}
 _NAMES = {"library": "mesh_storage", "baseline": "psycopg pool"}
@@ -125,6 +126,7 @@ class Result:
     """The time from the SIGTERM of the only HTTP process until every node has reached its replacement."""
     repeats: int = 1
     """The number of consecutive runs of this plan. The figures describe the last one, and all earlier ones held."""
+    version: str = __version__
 
     def find_violations(self) -> list[str]:
         """Return the broken guarantees. A fleet that is merely too large breaks none."""

@@ -13,7 +13,6 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
-from benchmarks.harness import markdown
 from benchmarks.harness.comparison import Comparison
 from benchmarks.harness.measurement import Measurement
 from benchmarks.workloads.growth import Point
@@ -80,16 +79,6 @@ class Report:
         if self.measurements:
             parts.append(_table(_MEASUREMENT_HEAD, [_measurement_row(one) for one in self.measurements.values()]))
         return "\n\n".join(parts)
-
-    def format_comparisons(self) -> str:
-        """Return a Markdown table of the comparisons with each workload's first baseline, and of every other loss."""
-        rows = [
-            [each.workload, each.baseline, f"{each.cpu_ratio:.2f}", f"{each.throughput_ratio:.2f}"]
-            for each in self.comparisons
-            if not each.workload.startswith(("direct:", "application model:", "fallback:", "queue:"))  # See page.py.
-            and (each is self.comparison(each.workload) or each.throughput_ratio < 1)
-        ]
-        return markdown.table(["Workload", "Baseline", "CPU ratio", "Throughput ratio"], rows, text_columns=2)
 
     def growth_text(self) -> str:
         """Format the growth results as a table, omitting the smallest size, which is the reference."""

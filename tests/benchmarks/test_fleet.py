@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections import Counter
 from dataclasses import replace
@@ -11,7 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from benchmarks.fleet import history, report
+from benchmarks.fleet import report
 from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
@@ -114,20 +113,6 @@ def test_http_fleet_survives_restarts_of_all_processes(options, capsys):
     assert output.count("rolled out to 285 nodes") == (4 if options else 0)
     assert "restarted the server" in output
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
-
-
-@pytest.mark.heavy
-def test_history_run_delivers_the_backlog_and_updates_the_page(tmp_path: Path) -> None:
-    path = tmp_path / "history.json"
-    history.main(["--nodes", "100", "--seconds", "4", "--json", str(path)])
-    result = json.loads(path.read_text())
-    assert [rollout["offline"] for rollout in result["rollouts"]] == [1, 1, 1, 1, 5, 5, 5, 0]
-    assert result["reconnections"][-1]["deliveries"] >= 15
-    assert result["deleted_results"] >= 100
-    assert result["autovacuum_naptime"] == "1min"
-    page = Path(shutil.copy(ROOT / "benchmarks/README.md", tmp_path))
-    history.main(["--json", str(path), "--page", str(page)])
-    assert "| 808 sent, 0 lost, 0 acknowledged twice |" in page.read_text()
 
 
 def test_alert_audit_finds_false_and_missing_alerts() -> None:

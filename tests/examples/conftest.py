@@ -31,12 +31,12 @@ LINKS = """
 class Day:
     """One run of the mesh_day example, with its report, its picture and the stored data."""
 
-    def __init__(self, url: str, network: Path | None = None, *, program: str = "mesh_day.py") -> None:
+    def __init__(self, url: str, network: Path | None = None) -> None:
         self.url = url
         with tempfile.TemporaryDirectory() as directory:
             picture = Path(directory) / "day.svg"
             arguments = [*([network] if network else []), "--picture", picture]
-            self.report = run(EXAMPLES / program, *arguments, MESH_STORAGE_URL=url)
+            self.report = run(EXAMPLES / "mesh_day.py", *arguments, MESH_STORAGE_URL=url)
             self.picture = picture.read_text(encoding="utf-8")
 
     def numbers(self, words: str) -> list[int]:

@@ -60,8 +60,8 @@ def check(day: Day) -> None:
 
 
 @pytest.mark.heavy
-def test_async_and_sync_mesh_day_examples_run_consecutively_on_one_database(url: str) -> None:
-    check(Day(url, program="mesh_day_async.py"))
+def test_mesh_day_runs_twice_on_one_database(url: str) -> None:
+    check(Day(url))
     with psycopg.connect(url) as connection:  # Simulate external changes to the rows that the next run reuses.
         connection.execute("UPDATE mesh SET allow_join = false")
         connection.execute("UPDATE routes SET status = 'STATUS_DISCONNECTED'")
@@ -72,14 +72,10 @@ def test_async_and_sync_mesh_day_examples_run_consecutively_on_one_database(url:
     assert rows(url, "SELECT count(*), count(mesh_id) FROM nodes") == [(11, 11)]
 
 
-@pytest.mark.heavy
 @ABILENE
-def test_async_mesh_day_produces_same_report_and_picture_as_sync(day: Day, url: str) -> None:
-    other = Day(url, program="mesh_day_async.py")
-    reports = [re.sub(r"[0-9.]+ s$|/\S+\.svg$", "...", each.report, flags=re.MULTILINE) for each in (day, other)]
-    assert reports[0] == reports[1]
-    assert "  22 of the 110 best routes changed" in reports[0]
-    assert day.picture == other.picture == (EXAMPLES.parent / "docs/abilene.svg").read_text(encoding="utf-8")
+def test_mesh_day_draws_the_picture_of_the_manual(day: Day) -> None:
+    assert "  22 of the 110 best routes changed" in day.report
+    assert day.picture == (EXAMPLES.parent / "docs/abilene.svg").read_text(encoding="utf-8")
 
 
 @ABILENE
@@ -158,11 +154,8 @@ def test_mesh_day_escapes_non_ascii_names_on_ascii_terminal(url: str, tmp_path: 
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("program", ["mesh_day.py", "mesh_day_async.py"])
-def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(
-    mesh_storage_url: str, tmp_path: Path, program: str
-) -> None:
-    command = [sys.executable, str(EXAMPLES / program), "--picture", str(tmp_path / "day.svg")]
+def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(mesh_storage_url: str, tmp_path: Path) -> None:
+    command = [sys.executable, str(EXAMPLES / "mesh_day.py"), "--picture", str(tmp_path / "day.svg")]
     environment = {**os.environ, "MESH_STORAGE_URL": mesh_storage_url, "PYTHONUNBUFFERED": ""}
     with psycopg.connect(mesh_storage_url) as connection:
         connection.execute("LOCK TABLE mesh_messages IN SHARE MODE")  # Block the example partway through.
@@ -193,16 +186,16 @@ def test_mesh_day_reports_failed_step_when_database_is_unreachable(
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("program", "writable"), [("mesh_day.py", True), ("mesh_day_async.py", False)])
-def test_mesh_day_writes_picture_to_build_or_temp_directory_by_default(
-    tmp_path: Path, program: str, writable: bool
-) -> None:
+@pytest.mark.parametrize("writable", [True, False])
+def test_mesh_day_writes_picture_to_build_or_temp_directory_by_default(tmp_path: Path, writable: bool) -> None:
     examples = shutil.copytree(EXAMPLES, tmp_path / "checkout" / "examples")
     build, temporary = tmp_path / "checkout" / "build", tmp_path / "temporary"
     temporary.mkdir()
     if not writable:
         build.touch()  # Use a file instead of permissions, which do not restrict root.
-    found = re.search(r"A picture of it, to open in a browser: (.+)\n$", run(examples / program, TMPDIR=str(temporary)))
+    found = re.search(
+        r"A picture of it, to open in a browser: (.+)\n$", run(examples / "mesh_day.py", TMPDIR=str(temporary))
+    )
     assert found is not None
     picture = Path(found[1])
     assert picture.parent == build if writable else picture.parent.parent == temporary

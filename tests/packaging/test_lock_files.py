@@ -16,7 +16,7 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 def read_pins(filename: str) -> dict[str, set[str]]:
     """Map each `name==version` in a lock file to its hashes."""
-    lines = (ROOT / filename).read_text(encoding="utf-8").replace("\\\n", " ").splitlines()
+    lines = (ROOT / "tools" / filename).read_text(encoding="utf-8").replace("\\\n", " ").splitlines()
     entries = [line.split() for line in lines if line.strip() and not line.lstrip().startswith("#")]
     return {pin: {word for word in words if word.startswith("--hash=")} for pin, *words in entries}
 

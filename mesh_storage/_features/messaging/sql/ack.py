@@ -66,8 +66,8 @@ ACK_WITH_RESULTS = statement(
 """Like `ack`, and records each `content` that is not NULL as its delivery's result."""
 
 
-# These special forms skip deliveries with an ordering key. In benchmarks/queue_forms.py, the next more general form
-# takes 1.4 times as long as `ack_unkeyed`, 1.5 times as `ACK_ONE`, and 1.8 times as `ACK_ONE_WITH_RESULT`.
+# These special forms skip deliveries with an ordering key. The next more general form takes 1.4 times as long as
+# `ack_unkeyed`, 1.5 times as `ACK_ONE`, and 1.8 times as `ACK_ONE_WITH_RESULT`.
 @cache
 def ack_unkeyed(*, many_receivers: bool) -> Statement:
     return statement(_acknowledge(_match_many(many_receivers=many_receivers)))

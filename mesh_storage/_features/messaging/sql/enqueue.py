@@ -72,7 +72,7 @@ def _build_send(ctes: str, source: str, answer: str, *, lanes: str | None = None
     return statement(f"WITH {ctes}, queued AS ({insert.render_select(source, **values)}) {answer}", numbers="bigint[]")
 
 
-# For one message, `send_each` takes 1.3 times as long as this form (benchmarks/queue_forms.py).
+# For one message, `send_each` takes 1.3 times as long as this form.
 def _send_one(stored: str, *, keyed: bool) -> Statement:
     ctes = f"stored AS ({stored})"
     source = "stored CROSS JOIN unnest(:receivers) AS input (receiver)"
