@@ -22,7 +22,7 @@ from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.inspection import table_of
 from tests.docs.conftest import DOCS, ROOT, run
 
-DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.glob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.glob("*.md")), DOCS / "reference/log-events.md"]
 SOURCES = sorted((ROOT / "mesh_storage").rglob("*.py"))
 MODELS = {name: getattr(models, name) for name in models.__all__ if hasattr(getattr(models, name), "__table__")}
 STATUS = re.compile(r"""["'`](STATUS_[A-Z_]+)["'`]""")
@@ -319,7 +319,7 @@ def test_documented_model_limits_match_database_check_constraints(mesh_storage_u
 
 
 def test_documented_default_status_is_stored_by_every_model(mesh_storage: MeshStorage) -> None:
-    statuses = rows(section("models.md", "Status values"))
+    statuses = rows(section("meshes.md", "Status values"))
     (default,) = [status.strip("`") for status, meaning in statuses if meaning.startswith("the default")]
     mesh = mesh_storage.meshes.add(models.Mesh(name="office"))
     source, target = mesh_storage.nodes.add_many(models.Node(name=name, ip_address="10.0.0.1") for name in "ab")
@@ -330,7 +330,7 @@ def test_documented_default_status_is_stored_by_every_model(mesh_storage: MeshSt
 def test_documented_status_values_match_library_and_examples() -> None:
     examples = sorted((ROOT / "examples").glob("*.py"))
     found = {status for path in [*SOURCES, *examples] for status in STATUS.findall(path.read_text())}
-    assert {cells[0].strip("`") for cells in rows(section("models.md", "Status values"))} == found
+    assert {cells[0].strip("`") for cells in rows(section("meshes.md", "Status values"))} == found
 
 
 def test_logging_docs_list_every_event_and_field() -> None:

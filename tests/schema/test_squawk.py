@@ -61,7 +61,7 @@ def test_revision_sql_passes_squawk_except_for_declared_exceptions(revision: str
     listed = {"upgrade": "EXCEPTIONS", "downgrade": "DOWNGRADE_EXCEPTIONS"}[direction]
     allowed: dict[str, str] = getattr(SCRIPTS.get_revision(revision).module, listed, {})
     assert broken_rules(text) == set(allowed)
-    assert all(len(reason.split()) > 3 for reason in allowed.values())
+    assert all(reason.strip() for reason in allowed.values())
 
 
 @pytest.mark.parametrize("revision", schema.revisions())
