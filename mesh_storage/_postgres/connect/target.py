@@ -29,6 +29,8 @@ class Server:
     """Whether this stands for a bundled server that has not been started yet."""
     is_distributed: bool = False
     """Whether the schema check found a database that is distributed with Citus."""
+    hides_xmin: bool = False
+    """Whether the schema check found that the role cannot read the system column `xmin` of the change log."""
 
     def as_distributed(self) -> Server:
         """Return this server with the session parameters that Citus needs."""

@@ -24,6 +24,7 @@ from mesh_storage.aio._cache.redis_store import AsyncEntries
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio.repositories.changes import fit_to_role
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
 
 logger = logging.getLogger("mesh_storage")
@@ -192,7 +193,7 @@ class AsyncReader:
         history, snapshot = self._changes.since
         commit = self._pool.last_commit
         polled_at = now()
-        rows = await transaction.fetch_all(CHANGED_KEYS, {"snapshot": snapshot})
+        rows = await transaction.fetch_all(await fit_to_role(transaction, CHANGED_KEYS), {"snapshot": snapshot})
         changes = read_changes(rows, history)
         self._secured = changes.secured
         return self._changes.update(changes, polled_at, commit)

@@ -6,14 +6,20 @@ from collections.abc import Iterable
 
 from mesh_storage._features.call_modes import reads
 from mesh_storage._features.changefeed.app_tables import LOOK_UP, service_tables
-from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, decode
+from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, decode, omit_xmin
 from mesh_storage._features.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
 from mesh_storage._features.changefeed.types import Batch, Watchable
 from mesh_storage._features.changefeed.visible_keys import VisibleKeys
 from mesh_storage._features.kv.prefix_range import key_range
 from mesh_storage._postgres.spool import Spool
-from mesh_storage._postgres.statement import Row
+from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+
+
+async def fit_to_role(transaction: AsyncTransaction, statement: Statement) -> Statement:
+    """Return the form of a statement on the change log that the storage's role may execute."""
+    await transaction.connect()  # A lazy storage has not checked its privileges yet.
+    return omit_xmin(statement) if transaction.pool.server.hides_xmin else statement
 
 
 class AsyncChangeReader:
@@ -35,7 +41,8 @@ class AsyncChangeReader:
         is_first = since is None
         while True:
             query = self._query or await self._look_up(transaction)
-            rows = await transaction.fetch_all(query.select_whole(is_first=is_first), self._parameters(since, limit))
+            statement = await fit_to_role(transaction, query.select_whole(is_first=is_first))
+            rows = await transaction.fetch_all(statement, self._parameters(since, limit))
             now, number, changed = query.read(rows, since)
             if number is not None:
                 self.visible.begin_batch(is_secured=query.is_secured(rows), is_first=is_first)
@@ -54,11 +61,10 @@ class AsyncChangeReader:
             self.visible.check(query, rows)
             spool.append(rows)
 
-        (row,) = await transaction.fetch_all(CURSOR)
+        (row,) = await transaction.fetch_all(await fit_to_role(transaction, CURSOR))
         now = cursor_of(row, since)
-        await transaction.stream(
-            query.select_streamed(is_first=since is None), self._parameters(since, None), take, PART_SIZE
-        )
+        statement = await fit_to_role(transaction, query.select_streamed(is_first=since is None))
+        await transaction.stream(statement, self._parameters(since, None), take, PART_SIZE)
         return query, now
 
     def forget(self) -> bool:
@@ -123,5 +129,5 @@ class AsyncChangeRepository:
         Raises:
             ConfigurationError: The server is a standby.
         """
-        (row,) = await self._transaction.fetch_all(CURSOR, {})
+        (row,) = await self._transaction.fetch_all(await fit_to_role(self._transaction, CURSOR))
         return str(cursor_of(row))

@@ -13,6 +13,7 @@ from mesh_storage._features.raft import sql as raft_sql
 from mesh_storage._features.retention_sql import Maintained
 from mesh_storage._postgres.statement import Row
 from mesh_storage.aio.repositories._runtime.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.aio.repositories.changes import fit_to_role
 
 
 class AsyncMaintenance(AsyncDeliveryQueue):
@@ -27,7 +28,8 @@ class AsyncMaintenance(AsyncDeliveryQueue):
     async def remove_outdated(self, changes_older_than: timedelta) -> Maintained:
         """Delete expired entries and old changes."""
         parameters = {"limit": retention_sql.STEP, "older_than": changes_older_than}
-        ((expired, changes, distributed),) = await self._transaction.fetch_all(retention_sql.OUTDATED, parameters)
+        statement = await fit_to_role(self._transaction, retention_sql.OUTDATED)
+        ((expired, changes, distributed),) = await self._transaction.fetch_all(statement, parameters)
         self._transaction.connection.is_distributed = distributed  # Cache this flag to save a query later.
         self._transaction.pool.is_distributed |= bool(distributed)  # The next step may use another connection.
         return Maintained(expired, changes)
