@@ -51,7 +51,7 @@ def _install_lock(base: Any) -> None:
             return True
         innermost: Any = running[-1]
         # `run_migrations` names its thread, which differs from the command's if `env.py` migrates in a worker thread.
-        worker = getattr(innermost.config, "attributes", {}).get("mesh_storage_thread")
+        worker = getattr(innermost.config, "mesh_storage_thread", None)
         return threading.current_thread() is threads[innermost] or threading.get_ident() == worker
 
     def wait_and_activate(owner: object) -> None:

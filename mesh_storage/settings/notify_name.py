@@ -12,18 +12,19 @@ NAME = "notify"
 
 
 def keep_own_definition(subclass: type[BaseModel], library: type[BaseModel]) -> None:
-    """Declare an application's method, or a mixin's field, before pydantic replaces it with the library's field."""
+    """Declare an application's method, or a base's attribute, before pydantic replaces it with the library's field."""
     declared = subclass.__annotations__
     if NAME in declared:
         return
-    if hasattr(inspect.getattr_static(subclass, NAME, None), "__get__"):
+    is_constant = any(NAME in vars(base) and NAME not in inspect.get_annotations(base) for base in subclass.__mro__[1:])
+    if is_constant or hasattr(inspect.getattr_static(subclass, NAME, None), "__get__"):
         declared[NAME] = ClassVar[Any]
         return
     for base in subclass.__mro__[1:]:
         if base is not library and NAME in (annotations := inspect.get_annotations(base)):
             if not issubclass(base, BaseModel):
                 declared[NAME] = annotations[NAME]
-            elif not issubclass(base, library) and (field := base.model_fields.get(NAME)):
+            elif NAME not in vars(subclass) and (field := base.model_fields.get(NAME)):
                 declared[NAME] = field.annotation
                 setattr(subclass, NAME, copy(field))
             return

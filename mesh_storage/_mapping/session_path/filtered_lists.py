@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from sqlalchemy.orm import InstanceState, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import instance_state
@@ -36,6 +36,22 @@ class FilteredLists:
                     removed = before.keys() - now.keys()
                     members = _by_id(collection_adapter(present)) | {key: now[key] for key in now if key not in before}
                     refill(present, [member for key, member in members.items() if key not in removed])
+
+    def note_commit(self) -> None:
+        """Follow only the collections that the caller still holds, so that a long loop does not accumulate them."""
+        followed = [
+            (state, name, ref(collection), members)
+            for state, replaced in self._replaced.items()
+            for name, collection, members in replaced
+        ]
+        self._replaced.clear()
+        for state, name, reference, members in followed:
+            if (held := reference()) is None:
+                continue
+            if name in state.dict:
+                self._replaced.setdefault(state, []).append((name, held, members))
+            else:
+                collection_adapter(held).invalidated = True
 
     def release(self) -> None:
         """Stop following the replaced collections. As in a plain Session, changing one then causes a warning."""

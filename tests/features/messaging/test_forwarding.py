@@ -2,7 +2,9 @@
 
 import pickle
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -111,3 +113,9 @@ def test_send_to_a_new_receiver_is_reported_but_a_retry_is_not(storage, caplog, 
         for message in messages:
             storage.messages.send(packet(message.id) if is_rebuilt else message, receivers=[receiver])
         assert len(logged(caplog, "not_forwarded")) == (len(messages) if receiver == "c" else 0)
+
+
+def test_delivery_with_a_mock_message_has_the_same_receipt(storage):
+    storage.messages.send(Message(id="mocked", from_node="a", to_node="mocked", content=b""))
+    (delivery,) = storage.messages.claim("mocked")
+    assert replace(delivery, message=MagicMock(id="mocked")).receipt == delivery.receipt

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from contextlib import suppress
 
 import pytest
@@ -262,11 +263,23 @@ def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, lo
         assert list_ids(selected) == [2]
 
 
-def test_changes_of_a_filtered_list_are_stored_after_an_unfiltered_read(storage):
+@pytest.mark.parametrize("commits", [False, True])
+def test_changes_of_a_filtered_list_are_stored_after_an_unfiltered_read(storage, commits):
     with storage.begin(track_changes=True) as uow:
         rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
         selected = rack.units
         uow.repository(Rack).get(1, load=[Rack.units])
+        if commits:
+            uow.commit()
         selected.clear()
         selected.append(Unit(id=9))
     assert list_ids(rack.units) == list_ids(storage.repository(Rack).get(1, load=[Rack.units]).units) == [1, 9]
+
+
+def test_commit_frees_a_filtered_list_that_the_caller_has_dropped(storage):
+    with storage.begin(track_changes=True) as uow:
+        rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
+        selected = weakref.ref(rack.units)
+        uow.repository(Rack).get(1, load=[Rack.units])
+        uow.commit()
+        assert selected() is None
