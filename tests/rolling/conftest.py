@@ -79,6 +79,10 @@ def taken(commit: str, path: Path) -> Release:
         # Hosted CI makes shallow clones by default, where skipping would silently disable these tests.
         stop = pytest.fail if os.environ.get("CI") else pytest.skip
         stop(str(error))
+    if not (path / "mesh_storage_alembic_plugin.py").exists():
+        # Hide the checkout's entry points, or Alembic would combine its plugin with a release that has none.
+        (path / "mesh_storage-0.dist-info").mkdir()
+        (path / "mesh_storage-0.dist-info/METADATA").write_text("Name: mesh_storage\nVersion: 0\n")
     return Release(path)
 
 
