@@ -97,6 +97,7 @@ def test_unpickled_delivery_can_be_acknowledged(storage):
     assert storage.messages.ack(pickle.loads(pickle.dumps(storage.messages.claim("b"))))  # noqa: S301
 
 
+@pytest.mark.one_server  # A distributed database rejects other receivers.
 @pytest.mark.parametrize("first", ["direct", "concurrent", "unit of work"])
 @pytest.mark.parametrize("is_rebuilt", [False, True])
 def test_send_to_a_new_receiver_is_reported_but_a_retry_is_not(storage, caplog, monkeypatch, first, is_rebuilt):
