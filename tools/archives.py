@@ -21,6 +21,7 @@ RELEASES = {
     "0.5.0": ("e4b8936", "0038"),
     "0.6.0": ("f8326d7", "0038"),
     "0.7.0": ("cf473bc", "0039"),
+    "0.8.0": ("a89e51b", "0039"),
 }
 """The commit and head revision of each earlier release, oldest first."""
 

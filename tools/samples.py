@@ -3,7 +3,7 @@
 python -m tools.samples REVISION
 
 REVISION is a Git revision of this repository. Its code fills a database on the bundled PostgreSQL 16, whose dumps every
-supported PostgreSQL version can load. The samples are written to tests/stored, in one directory per schema revision:
+supported PostgreSQL version can load. The samples are written to tests/stored, in a directory named after the schema:
 
 - `database.dump`: the database, dumped with `pg_dump --format=custom`,
 - `backup.tar.gz`: a backup of the database, and
@@ -50,6 +50,8 @@ def make(revision: str) -> Path:
         subprocess.run([programs(VERSION) / "pg_dump", *dump], check=True)
         manifest = json.loads((made / "backup" / "manifest.json").read_text())
         target = STORED / str(manifest["revision"])
+        if target.exists():  # An earlier release has the same schema, and its sample must stay.
+            target = target.with_name(f"{target.name}-{revision}")
         target.mkdir(exist_ok=True)
         with tarfile.open(target / "backup.tar.gz", "w:gz") as archive:
             archive.add(made / "backup", "backup", filter=_without_owner)
