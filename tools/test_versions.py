@@ -21,6 +21,7 @@ TESTS = (
     "tests/test_dependency_fallbacks.py",
     "tests/testing/test_factories.py",
     "tests/features/cache/test_optional_dependency.py",
+    "tests/existing_application",
     "tests/postgres/test_engine_events.py",
     "tests/unit_of_work/test_connection_failures.py",
     "tests/unit_of_work/test_session_and_repositories.py",

@@ -4,9 +4,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import select
+from sqlalchemy import NullPool, create_engine, make_url, select
+from sqlalchemy.exc import ProgrammingError
 
-from mesh_storage import Mesh, MeshStorage, MeshStorageError, Node, NodeState, schema
+from mesh_storage import Mesh, MeshStorage, MeshStorageError, Node, NodeState, schema, send_statement
 from mesh_storage.errors import AlreadyExistsError, ConflictError, UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
@@ -196,3 +197,12 @@ def test_result_is_deleted_with_its_message(cluster, storage, method):
     getattr(storage.messages, method)(old.id if method == "delete" else 2)
     query = "SELECT message_id FROM mesh_outcomes WHERE message_id IN (%s, %s)"
     assert sql(cluster.url(), query, old.id, kept.id) == [(kept.id,)]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@pytest.mark.parametrize("options", [{}, {"key": "k"}, {"receivers": ["a", "b"]}], ids=str)
+def test_send_statement_is_rejected(cluster, receiver, driver, options):
+    url = make_url(cluster.url(username=cluster.service)).set(drivername=f"postgresql+{driver}")
+    with create_engine(url, poolclass=NullPool).connect() as connection, pytest.raises(ProgrammingError) as raised:
+        connection.execute(send_statement(message(receiver, "rejected"), **options))
+    assert "unsupported_on_citus" in raised.value.orig.diag.message_primary

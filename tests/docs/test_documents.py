@@ -101,7 +101,14 @@ def test_output_comparison_ignores_only_ids_and_times() -> None:
         check_output(block, "node_01ARZ3NDEKTSV4RRFFQ69G5FAV  1 s ago   443\n")
 
 
-WALKTHROUGHS = {"asgi-servers.md", "guide.md", "long-polling.md", "scale-out.md", "websockets.md"}
+WALKTHROUGHS = {
+    "asgi-servers.md",
+    "existing-application.md",
+    "guide.md",
+    "long-polling.md",
+    "scale-out.md",
+    "websockets.md",
+}
 """The pages whose blocks share files or a server. Each has its own test."""
 CHANGES_PROCESS = re.compile(r"^class \w+\((Base|Node)\)|^@event.listens_for\(Engine, .begin", re.MULTILINE)
 """Matches the examples that need a subprocess, because their model or tenant listener would stay registered."""
