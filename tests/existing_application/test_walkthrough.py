@@ -134,3 +134,17 @@ def test_messages_take_effect_once_although_the_worker_is_killed(project, storag
     with project.running(worker), project.running(worker):
         assert eventually(lambda: count_rows(raw, "mesh_deliveries") == 0)
     assert read_tickets(raw) == [(name, "open") for name in names]
+
+
+def test_autocommit_engine_fails_before_the_message_is_recorded(project, raw):
+    project.run("python", "-c", REQUEST_REPAIRS, "gw-1")
+    program = """
+from app.worker import MeshStorage, engine, handle
+
+engine.update_execution_options(isolation_level="AUTOCOMMIT")
+with MeshStorage.open() as storage:
+    handle(None, *storage.messages.claim("worker"))
+"""
+    _, output = run("python", "-c", program, cwd=project.directory, **project.variables)
+    assert "SAVEPOINT can only be used in transaction blocks" in output
+    assert count_rows(raw, "inbox") == 0
