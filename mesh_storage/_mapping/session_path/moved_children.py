@@ -114,13 +114,11 @@ def _read_parent_keys(
     parent = model_of(relationship.parent.class_)
     target = model_of(relationship.mapper.class_)
     alias = aliased(parent.model, flat=True)
-    joined = aliased(target.model, flat=True)
-    child_key = [getattr(joined, name) for name in target.keys]
-    wanted = sa.select(*target.key_attributes).where(target.has_any_key([child.identity or () for child in children]))
+    child_key = target.key_attributes  # The child has no alias, because `text()` in the join may name its table.
     query = sa.select(*child_key, *(getattr(alias, name) for name in parent.keys))
-    query = query.select_from(alias).join(getattr(alias, relationship.key).of_type(joined))
+    query = query.select_from(alias).join(getattr(alias, relationship.key).of_type(target.model))
     found = defaultdict[Any, set[Any]](set)
-    for row in source.execute(query.where(sa.tuple_(*child_key).in_(wanted))):
+    for row in source.execute(query.where(target.has_any_key([child.identity or () for child in children]))):
         values: tuple[Any, ...] = tuple(row)
         found[target.canonical_key(values[: len(child_key)])].add(parent.canonical_key(values[len(child_key) :]))
     return {child: found[_get_key(child)] for child in children}

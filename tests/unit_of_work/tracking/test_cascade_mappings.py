@@ -1,0 +1,77 @@
+"""The check for moved children works with the key types and joins that a plain Session accepts."""
+
+from itertools import count
+from uuid import uuid4
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
+
+
+class Hex(sa.TypeDecorator):
+    impl = sa.LargeBinary
+    cache_ok = True
+
+    def bind_expression(self, value):
+        return sa.func.decode(sa.type_coerce(value, sa.Text), "hex")
+
+    def column_expression(self, column):
+        return sa.func.encode(column, "hex", type_=sa.Text)
+
+
+def define_models(kind=sa.Integer, default=None, condition=None, *, is_composite=False):
+    class Base(DeclarativeBase):
+        id = mapped_column(kind, primary_key=True, default=default or count(1).__next__)
+        zone = mapped_column(sa.Integer, primary_key=is_composite, default=0)
+        name = mapped_column(sa.Text)
+
+    width = 2 if is_composite else 1
+
+    class Step(Base):
+        __tablename__ = "steps"
+        __table_args__ = (sa.ForeignKeyConstraint(["job_id", "zone"][:width], ["jobs.id", "jobs.zone"][:width]),)
+        job_id = mapped_column(kind)
+
+    class Job(Base):
+        __tablename__ = "jobs"
+        steps = relationship(
+            Step,
+            cascade="all, delete-orphan",
+            primaryjoin=condition and f"and_(Job.id == Step.job_id, text('{condition}'))",
+        )
+
+    return Job, Step
+
+
+MAPPINGS = {
+    "UUID in a text column": {"kind": sa.String(36), "default": uuid4},
+    "number in a text column": {"kind": sa.String(36)},
+    "encoded in SQL": {"kind": Hex, "default": lambda: uuid4().hex},
+    "composite": {"kind": sa.String(36), "default": uuid4, "is_composite": True},
+    "composite and encoded": {"kind": Hex, "default": lambda: uuid4().hex, "is_composite": True},
+    "text in the join": {"condition": "steps.zone = 0"},
+    "unqualified text": {"condition": "zone = 0"},
+}
+# Tracking reloads a collection with a join and an IN for tuples, in which SQLAlchemy cannot use these mappings.
+UNTRACKED = {"composite and encoded", "unqualified text"}
+CASES = [(mapping, False) for mapping in MAPPINGS] + [
+    (mapping, True) for mapping in MAPPINGS if mapping not in UNTRACKED
+]
+
+
+@pytest.mark.parametrize("moves", [False, True], ids=["unmoved", "moved"])
+@pytest.mark.parametrize(("mapping", "tracks"), CASES)
+def test_deletion_after_a_commit_spares_only_moved_children(storage, url, raw, mapping, moves, tracks):
+    job_class, step_class = define_models(**MAPPINGS[mapping])
+    raw.execute("DROP TABLE IF EXISTS steps, jobs")
+    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=sa.NullPool)
+    job_class.metadata.create_all(engine)
+    job = job_class(steps=[step_class(name="first"), step_class(name="second")])
+    with storage.begin(track_changes=tracks) as uow:
+        uow.session.add_all([job, job_class(name="other")])
+        uow.commit()
+        if moves:
+            raw.execute("UPDATE steps SET job_id = (SELECT id FROM jobs WHERE name = 'other') WHERE name = 'second'")
+        uow.session.delete(job)
+    assert raw.execute("SELECT name FROM jobs").fetchall() == [("other",)]
+    assert raw.execute("SELECT name FROM steps").fetchall() == ([("second",)] if moves else [])
