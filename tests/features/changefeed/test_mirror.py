@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Mapping
@@ -247,3 +248,22 @@ def test_mirror_wait_raises_closed_error_when_storage_is_closed(open_storage: Op
                 waiting.result(30)
         with pytest.raises(ClosedError):
             storage.mirror("state")
+
+
+@without_pooler
+def test_large_mirror_loads_without_a_temporary_directory(storage, monkeypatch, tmp_path):
+    values = {f"key-{number}": b"%4000d" % number for number in range(MANY)}
+    storage.state.put_many(values)
+    with monkeypatch.context() as read_only:
+        read_only.setattr(tempfile, "tempdir", None)
+        read_only.setattr(tempfile, "_candidate_tempdir_list", lambda: [str(tmp_path / "missing")])
+        with storage.mirror("state") as mirror:
+            assert {key: entry.value for key, entry in mirror.items()} == values
+
+
+@without_pooler
+def test_small_mirror_does_not_choose_the_temporary_directory(storage, monkeypatch):
+    put(storage, a=1)
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    with storage.mirror("routing_table") as mirror:
+        assert (list(mirror), tempfile.tempdir) == (["a"], None)
