@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from mesh_storage._citus.shard_map import Placement
-from mesh_storage._features.messaging.types import Delivery
+from mesh_storage._features.messaging.types import CheckedReceivers, Delivery
 from mesh_storage._postgres.transaction.options import READ_ONLY
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import load_shard_map
@@ -75,5 +75,6 @@ class AsyncConsumerRouting:
                 shards = await load_shard_map(transaction)
         if shards is not None and shards.receivers.shards != self._placement.shards:
             self._placement = shards.receivers
-            self._groups = shards.receivers.group(self._receivers)
+            groups = shards.receivers.group(self._receivers)
+            self._groups = {worker: CheckedReceivers(names) for worker, names in groups.items()}
             self.spans_workers = len(self._groups) > 1

@@ -6,10 +6,12 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
+from mesh_storage._features.messaging import types
 from tests.support import both_apis
 from tests.support.helpers import EMPTY, HOUR, Raw, at_once, backlog, claim, ids, message, pages, send, settle
 from tests.support.processes import eventually
@@ -258,3 +260,19 @@ def test_newest_first_lists_messages_in_reverse_timestamp_order(storage: MeshSto
         assert [each.id for each in page.items] == ["m-5", "m-4", "m-3", "m-2"]
         rest = uow.messages.page(newest_first=True, after=page.next, until=6)
         assert ([each.id for each in rest.items], rest.next) == (["m-1", "m-0"], None)
+
+
+def test_consumer_validates_its_receivers_once(storage, monkeypatch):
+    send_to(storage, *FLEET[:5])
+    stop = threading.Event()
+    handled = []
+
+    def handle(_uow, delivery):
+        handled.append(delivery.receiver)
+        if len(handled) == 5:
+            stop.set()
+
+    validate = Mock(wraps=types.distinct_names)
+    monkeypatch.setattr(types, "distinct_names", validate)
+    storage.consume(FLEET, handle, stop=stop)
+    assert (sorted(handled), validate.call_count) == (FLEET[:5], 1)
