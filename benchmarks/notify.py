@@ -130,13 +130,18 @@ def _compare(measure: Callable[..., float], rounds: int) -> float:
     return median(ratios)
 
 
+def _format_ratio(ratio: float) -> str:
+    """Format a ratio of throughput or CPU, which varies by 20% between runs."""
+    return "no measurable difference" if 0.8 < ratio < 1.2 else f"{ratio:.2f}"
+
+
 def format_table(results: dict[str, Any]) -> str:
     """Return the manual's table of the recorded results."""
     latency = results["latency"]
     rows = [
         ["Median latency of `subscribe`", f"{latency['subscribe, notify'] / latency['subscribe']:.2f}"],
-        [f"Throughput of {_SENDERS} sending threads", f"{results['senders']:.2f}"],
-        ["Client and server CPU per event of a fleet of 10,000 nodes", f"{results['fleet']:.2f}"],
+        [f"Throughput of {_SENDERS} sending threads", _format_ratio(results["senders"])],
+        ["Client and server CPU per event of a fleet of 10,000 nodes", _format_ratio(results["fleet"])],
     ]
     return markdown.table([f"Measurement of {results['version']}", "With `notify`, relative to the default"], rows)
 

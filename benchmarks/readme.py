@@ -75,17 +75,23 @@ def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
         f"Plan for **{sockets} nodes per process** over WebSockets, or {polls} over HTTP. That is {UTILIZATION:.0%} of "
         f"what a FastAPI process held with tokens and metrics, while each node sent a heartbeat every "
         f"{HEARTBEAT_EVERY_S} s and got a command every {COMMAND_EVERY_S} s. In all measurements, the client and "
-        f"PostgreSQL shared {report.machine['CPUs']} cores."
+        f"PostgreSQL shared {report.machine['CPUs']} cores. The speed of that machine varies by a factor of two "
+        "between days, so measure your own."
     )
 
 
 def _format_losses(report: Report) -> str:
     bulk = report.comparison("add 10,000 nodes and 50,000 routes", "psycopg, COPY")
     queue = report.comparison("queue: claim and acknowledge by 50, 4 processes", "pgmq")
+    read = report.comparison("get one state", "psycopg")
+    append = report.comparison("append one log entry", "psycopg")
     alone = [workload_name(operation, 1, kind) for operation in (HEARTBEAT, STORE, READ) for kind in ("thread", "task")]
     loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     return (
-        f"The library loses at bulk work. It loads nodes and routes at {format_throughput(bulk)} times the speed of "
+        "**The library is slower than handwritten SQL for single calls and for bulk work.** In a unit of work, a "
+        f"single sync call reaches about {read.throughput_ratio:.1f} times the throughput of a psycopg connection, "
+        f"and a log append {format_throughput(append)} times (measured in {append.version}). "
+        f"The library loads nodes and routes at {format_throughput(bulk)} times the speed of "
         f"COPY, and drains a queue in batches of 50 at {format_throughput(queue)} times the speed of pgmq. A single "
         f"caller loses up to {loss:.0%} of its throughput to automatic batching."
     )
