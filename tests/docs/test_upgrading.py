@@ -55,3 +55,14 @@ def test_schema_check_finds_a_second_deployment(mesh_storage_url: str, raw: Conn
     raw.execute("CREATE SCHEMA public")
     schema.upgrade(mesh_storage_url)
     assert set(run_check(raw, "Writes in the wrong place")) == {("public",), ("renamed",)}
+
+
+def test_queue_check_lists_skipped_messages_until_they_are_queued(mesh_storage, raw):
+    messages = mesh_storage.messages
+    messages.send(make_message("sent", "b"))
+    messages.store_many([make_message("chosen", "b"), make_message("skipped", "b")])
+    messages.send(messages.get("chosen"))
+    assert [row[0] for row in run_check(raw, "Messages that were never queued")] == ["skipped"]
+    assert messages.enqueue(since=0) == 1
+    assert run_check(raw, "Messages that were never queued") == []
+    assert messages.backlog("b").due == 3

@@ -8,12 +8,14 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from sqlalchemy import NullPool, create_engine
 
-from mesh_storage import Mesh, MeshStorage, backup, schema
+from mesh_storage import Mesh, MeshStorage, backup, schema, send_statement
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
 from tests.rolling.conftest import PROGRAMS, Release, taken
+from tests.support.helpers import message
 from tests.support.schema_helpers import execute, rows, server
 
 pytestmark = pytest.mark.heavy
@@ -167,3 +169,11 @@ def test_previous_release_contract_tests_pass_on_current_schema(
     status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *CONTRACT[version])
     assert status == 0, said
     assert " passed" in said, f"{version} has no such tests"
+
+
+def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, release):
+    engine = create_engine(mesh_storage_url.replace("postgresql:", "postgresql+psycopg2:"), poolclass=NullPool)
+    with engine.begin() as connection:
+        for number, key in enumerate([None, "k", "k"], 1):
+            connection.execute(send_statement(message(number), key=key, receivers=["b", "c"], expires=3600))
+    assert release.run(mesh_storage_url, PROGRAMS / "consume_until.py", "m-3") == (0, "1\n2\n3\n")
