@@ -43,6 +43,12 @@ def define_models(kind=sa.Integer, default=None, condition=None, *, is_composite
     return Job, Step
 
 
+def create_tables(metadata, url, raw):
+    raw.execute("DROP TABLE IF EXISTS steps, jobs")
+    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=sa.NullPool)
+    metadata.create_all(engine)
+
+
 MAPPINGS = {
     "UUID in a text column": {"kind": sa.String(36), "default": uuid4},
     "number in a text column": {"kind": sa.String(36)},
@@ -63,9 +69,7 @@ CASES = [(mapping, False) for mapping in MAPPINGS] + [
 @pytest.mark.parametrize(("mapping", "tracks"), CASES)
 def test_deletion_after_a_commit_spares_only_moved_children(storage, url, raw, mapping, moves, tracks):
     job_class, step_class = define_models(**MAPPINGS[mapping])
-    raw.execute("DROP TABLE IF EXISTS steps, jobs")
-    engine = sa.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=sa.NullPool)
-    job_class.metadata.create_all(engine)
+    create_tables(job_class.metadata, url, raw)
     job = job_class(steps=[step_class(name="first"), step_class(name="second")])
     with storage.begin(track_changes=tracks) as uow:
         uow.session.add_all([job, job_class(name="other")])
@@ -75,3 +79,40 @@ def test_deletion_after_a_commit_spares_only_moved_children(storage, url, raw, m
         uow.session.delete(job)
     assert raw.execute("SELECT name FROM jobs").fetchall() == [("other",)]
     assert raw.execute("SELECT name FROM steps").fetchall() == ([("second",)] if moves else [])
+
+
+@pytest.mark.parametrize("change", ["renamed by SQL", "renamed by an expression", "legacy orphan"])
+def test_cascade_follows_the_stored_value_of_a_unique_column(storage, url, raw, change):
+    class Base(DeclarativeBase):
+        id = mapped_column(sa.Integer, primary_key=True)
+
+    class Step(Base):
+        __tablename__ = "steps"
+        job_name = mapped_column(sa.ForeignKey("jobs.name", onupdate="CASCADE"))
+
+    class Job(Base):
+        __tablename__ = "jobs"
+        __mapper_args__ = {"legacy_is_orphan": True}  # noqa: RUF012 - SQLAlchemy's convention
+        name = mapped_column(sa.Text, unique=True)
+        parent_id = mapped_column(sa.ForeignKey("jobs.id"))
+        original_id = mapped_column(sa.ForeignKey("jobs.id"))
+        parts = relationship("Job", foreign_keys=parent_id, cascade="all, delete-orphan")
+        retries = relationship("Job", foreign_keys=original_id, cascade="all, delete-orphan")
+        steps = relationship(Step, cascade="all, delete-orphan")
+
+    create_tables(Base.metadata, url, raw)
+    job = Job(name="old", steps=[Step(id=1), Step(id=2)])
+    root = Job(name="root", parts=[job])
+    with storage.begin() as uow:
+        uow.session.add(root)
+        uow.commit()
+        raw.execute("UPDATE steps SET job_name = 'root' WHERE id = 2")
+        if change == "legacy orphan":
+            root.parts.clear()
+        else:
+            uow.session.delete(job)
+        if change == "renamed by SQL":
+            raw.execute("UPDATE jobs SET name = 'new' WHERE name = 'old'")
+        elif change == "renamed by an expression":
+            job.name = sa.func.upper(Job.name)
+    assert raw.execute("SELECT id FROM steps").fetchall() == [(2,)]
