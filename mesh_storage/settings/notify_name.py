@@ -8,24 +8,26 @@ from typing import Any, ClassVar
 
 from pydantic import BaseModel
 
+from mesh_storage._util.annotations import read_annotations
+
 NAME = "notify"
 
 
 def keep_own_definition(subclass: type[BaseModel], library: type[BaseModel]) -> None:
     """Declare an application's method, or a base's attribute, before pydantic replaces it with the library's field."""
-    declared = subclass.__annotations__
+    declared = read_annotations(subclass)
     if NAME in declared:
         return
-    is_constant = any(NAME in vars(base) and NAME not in inspect.get_annotations(base) for base in subclass.__mro__[1:])
+    is_constant = any(NAME in vars(base) and NAME not in read_annotations(base) for base in subclass.__mro__[1:])
     if is_constant or hasattr(inspect.getattr_static(subclass, NAME, None), "__get__"):
-        declared[NAME] = ClassVar[Any]
+        subclass.__annotations__ = declared | {NAME: ClassVar[Any]}
         return
     for base in subclass.__mro__[1:]:
-        if base is not library and NAME in (annotations := inspect.get_annotations(base)):
+        if base is not library and NAME in (annotations := read_annotations(base)):
             if not issubclass(base, BaseModel):
-                declared[NAME] = annotations[NAME]
+                subclass.__annotations__ = declared | {NAME: annotations[NAME]}
             elif NAME not in vars(subclass) and (field := base.model_fields.get(NAME)):
-                declared[NAME] = field.annotation
+                subclass.__annotations__ = declared | {NAME: field.annotation}
                 setattr(subclass, NAME, copy(field))
             return
 

@@ -14,6 +14,7 @@ CRITERIA = {
     "text search": sa.func.to_tsvector(Node.description).op("@@")(sa.func.to_tsquery("roof")),
     "containment": Node.labels.op("@>")({"site": "ams"}),
     "only alternative": sa.or_(MATCHES),
+    "wrapped": sa.case((Node.port > 0, MATCHES), else_=sa.false()),
     "labeled": MATCHES.label("is_gateway"),
 }
 
