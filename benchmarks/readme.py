@@ -88,7 +88,7 @@ def _format_losses(report: Report) -> str:
     alone = [workload_name(operation, 1, kind) for operation in (HEARTBEAT, STORE, READ) for kind in ("thread", "task")]
     loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     return (
-        "**The library is slower than handwritten SQL for single calls and for bulk work.** In a unit of work, a "
+        "**The library is slower than handwritten SQL for single calls in a unit of work, and for bulk work.** A "
         f"single sync call reaches about {read.throughput_ratio:.1f} times the throughput of a psycopg connection, "
         f"and a log append {format_throughput(append)} times (measured in {append.version}). "
         f"The library loads nodes and routes at {format_throughput(bulk)} times the speed of "
