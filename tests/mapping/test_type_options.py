@@ -139,7 +139,7 @@ def observe(storage, column_type, values, *, is_key, by_session):
 
 
 @pytest.mark.parametrize(("kind", "options", "values", "use"), CASES)
-def test_option_matches_plain_session(storage, kind, options, values, use):
+def test_option_matches_plain_session(storage, kind, options, values, use, request):
     def run(*, by_session):
         column_type = kind(*REQUIRED.get(kind, ()), **options)
         if use == "array":
@@ -150,6 +150,8 @@ def test_option_matches_plain_session(storage, kind, options, values, use):
 
     if kind is pg.HSTORE and not storage.run(lambda uow: uow.session.scalar(sa.text(HAS_HSTORE))):
         pytest.skip("this server lacks the extension; that of make test-matrix has it")
+    if kind is pg.HSTORE and use == "array":
+        request.applymarker(pytest.mark.xfail(raises=ValueError, reason="see docs/reference/data-layer-limits.md"))
     assert run(by_session=False) == run(by_session=True)
 
 
