@@ -26,7 +26,8 @@ _CATALOG_WRITES = " + ".join(
 # and VACUUM, including autovacuum, are detected too, because their estimates would affect later query plans.
 _STATE = f"""
     SELECT sum(pg_relation_size(oid)), {_CATALOG_WRITES}, sum(relpages), sum(reltuples), max(xmin::text),
-        (SELECT epoch FROM mesh_changes_epoch), (SELECT count(*) FROM pg_db_role_setting)
+        (SELECT epoch FROM mesh_changes_epoch), (SELECT count(*) FROM pg_db_role_setting),
+        (SELECT datconnlimit FROM pg_database WHERE datname = current_database())
     FROM pg_class WHERE relnamespace = 'public'::regnamespace
 """
 _MAX_SIZE = 2 * 2**20
