@@ -38,9 +38,12 @@ async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
     nodes = [format_node_id(number) for number in range(plan.online)]
     turns = asyncio.Semaphore(0)
     is_between_polls = asyncio.Event()
+    is_fleet_waiting = asyncio.Event()
     wait_for_timer = AsyncPollTimer.wait
 
     async def wait_for_turn(timer: AsyncPollTimer, waiters: int) -> None:
+        if waiters == len(nodes):
+            is_fleet_waiting.set()
         is_between_polls.set()
         await turns.acquire()
         await wait_for_timer(timer, waiters)
@@ -74,9 +77,12 @@ async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
     AsyncPollTimer.wait = wait_for_turn  # This process runs only one fleet.
     async with FeatureService.open(url, plan) as service:
         receivers = asyncio.gather(*map(receive, nodes))
-        # These calls queue behind the first claims, and open the pool's connections.
+        # These calls open the pool's connections. They can overtake the first claims, which must not be counted.
         await asyncio.gather(*(service.record_heartbeat(node, 0) for node in nodes))
         await poll_active_server()
+        async with asyncio.timeout(60):
+            while not is_fleet_waiting.is_set():
+                await poll_active_server()
         counts = {
             "waiting": await count(poll_active_server()),
             "heartbeat": await count(asyncio.gather(*(service.record_heartbeat(node, 1) for node in nodes))),
