@@ -178,7 +178,8 @@ def test_neon_wakes_for_upgrade_and_for_open_storage(providers):
 
 
 @pytest.mark.heavy
-def test_backup_trusts_system_root_certificates_with_any_pg_dump(providers, tmp_path):
+def test_backup_trusts_system_root_certificates_with_any_pg_dump(providers, tls_programs, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tls_programs), prepend=os.pathsep)
     rds = providers(Rds)
     url, replaced = re.subn("sslrootcert=[^&]+", "sslrootcert=system", command_url(rds, "mesh_reader"))
     roots = str(rds.server.data / "server.crt")
