@@ -174,6 +174,35 @@ def test_concurrent_redis_cluster_redirects_are_not_logged_as_failures(
     assert not [record for record in caplog.records if vars(record).get("event") == "cache"]
 
 
+def test_redis_cluster_redirect_causes_no_write_to_a_closing_socket(
+    storage: MeshStorage, mesh_storage_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On Python 3.12, a write to a closing socket breaks the next connection that reuses its file descriptor."""
+    writes: list[tuple[asyncio.StreamWriter, bool]] = []
+    writelines = asyncio.StreamWriter.writelines
+
+    def record(writer: asyncio.StreamWriter, data: Any) -> None:
+        writes.append((writer, writer.is_closing()))
+        writelines(writer, data)
+
+    async def read_staggered(url: str) -> None:
+        async with AsyncMeshStorage.open(mesh_storage_url) as opened:
+            cached = opened.cached(url, poll=NEVER)
+            reads = []
+            for _ in range(60):
+                reads.append(asyncio.create_task(cached.runtime_config.value("a")))
+                await asyncio.sleep(0)  # Each read is at a different step when the redirect arrives.
+            assert await asyncio.gather(*reads) == [1] * 60
+
+    monkeypatch.setattr(asyncio.StreamWriter, "writelines", record)
+    put(storage, 1)
+    with redis_cluster() as nodes:
+        for node in nodes:
+            asyncio.run(read_staggered(node.tcp_url))
+    assert {was_closing for _, was_closing in writes} == {False}
+    assert all(writer.is_closing() for writer, _ in writes)
+
+
 def test_cache_ignores_stale_data_after_redis_restarts_from_snapshot(storage: MeshStorage, redis: RedisServer) -> None:
     cached = storage.cached(redis.url, poll=NEVER)
     put(storage, "old")
