@@ -77,9 +77,10 @@ async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
     AsyncPollTimer.wait = wait_for_turn  # This process runs only one fleet.
     async with FeatureService.open(url, plan) as service:
         receivers = asyncio.gather(*map(receive, nodes))
-        # These calls open the pool's connections. They can overtake the first claims, which must not be counted.
+        # These calls open the pool's connections.
         await asyncio.gather(*(service.record_heartbeat(node, 0) for node in nodes))
         await poll_active_server()
+        # The heartbeats can overtake the first claims, which must not be counted.
         async with asyncio.timeout(60):
             while not is_fleet_waiting.is_set():
                 await poll_active_server()
