@@ -89,7 +89,7 @@ async def play_fleet(url: str, plan: Plan, log: Path) -> dict[str, float]:
             "heartbeat": await count(asyncio.gather(*(service.record_heartbeat(node, 1) for node in nodes))),
             "command": await count(deliver()),
         }
-        turns.release()  # Let the poller notice that nobody waits.
+        turns.release()  # Let the poller notice that no call is waiting.
     return counts
 
 
