@@ -22,6 +22,7 @@ RELEASES = {
     "0.6.0": ("f8326d7", "0038"),
     "0.7.0": ("cf473bc", "0039"),
     "0.8.0": ("a89e51b", "0039"),
+    "0.9.0": ("3dd2d8a", "0039"),
 }
 """The commit and head revision of each earlier release, oldest first."""
 
