@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from mesh_storage._postgres.connect.target import Server
-from mesh_storage.errors import InvalidInputError, UnavailableError
+from mesh_storage.errors import ConfigurationError, InvalidInputError, UnavailableError
 from mesh_storage.settings import Settings
 from mesh_storage.sync._lifecycle.bootstrap import opened
 
@@ -40,9 +40,9 @@ Report: TypeAlias = Callable[[Progress], None]
 
 def open_url(url: object, *, create: bool) -> closing[Server]:
     """Return a context manager for the server whose URL or settings were passed as `server`."""
-    if not isinstance(url, str | Settings):
+    if not isinstance(url, str | Settings | ConfigurationError):  # See `as_secret_url`.
         raise InvalidInputError(
-            f"server must be a database URL as a str, such as storage.url, or Settings, not {type(url).__name__}",
+            f"server must be a database URL (a str or a sqlalchemy.URL) or Settings, not {type(url).__name__}",
             field="server",
         )
     return opened(url, create=create)

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 import psycopg
 
 from mesh_storage import schema
+from mesh_storage._postgres.connect.sqlalchemy_url import to_libpq_url
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.connect.url import as_url, parse_url
 from mesh_storage._postgres.embedded.server import EmbeddedServer
@@ -202,7 +203,7 @@ def databases(prepare: Prepare | None = None) -> Generator[Databases]:
 def _server() -> Generator[dict[str, Any]]:
     if url := os.environ.get("MESH_STORAGE_TEST_URL"):
         try:
-            connect = parse_url(url)
+            connect = parse_url(to_libpq_url(url))
         except ConfigurationError as error:
             raise ConfigurationError(f"MESH_STORAGE_TEST_URL: {error}") from None
         yield connect
