@@ -1,10 +1,11 @@
 """The engines of a help desk that does not know the library yet."""
 
 import os
+import uuid
 
 from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 engine = create_engine(os.environ["DATABASE_URL"])
 SessionLocal = sessionmaker(engine)
@@ -13,4 +14,4 @@ AsyncSessionLocal = async_sessionmaker(async_engine)
 
 
 class Base(DeclarativeBase):
-    pass
+    id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default=uuid.uuid4)
