@@ -102,6 +102,18 @@ def test_failed_call_keeps_the_password_of_a_url_object_from_error_trackers(call
     assert CANARY not in describe_as_tracker(error.value)
 
 
+def test_at_sign_in_the_query_does_not_end_a_password():
+    with pytest.raises(ConfigurationError, match="%40") as error:
+        read_parameters(f"postgresql+psycopg2://{SERVER}/db?sslmode=verify-full&password=a@{CANARY}")
+    assert CANARY not in describe_as_tracker(error.value)
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "postgresql+psycopg"])
+def test_ssl_in_a_libpq_url_suggests_sslmode(scheme):
+    with pytest.raises(ConfigurationError, match="libpq has no parameter ssl; use sslmode instead"):
+        read_parameters(f"{scheme}://{SERVER}/db?ssl=require")
+
+
 def test_url_object_of_another_database_is_rejected():
     with pytest.raises(ConfigurationError, match="start it with postgresql"):
         MeshStorage.open(sa.make_url("sqlite://"))
