@@ -6,9 +6,10 @@ import pickle
 import tempfile
 import threading
 import time
+import tracemalloc
 from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from multiprocessing import get_context
 from operator import setitem
@@ -259,6 +260,19 @@ def test_large_mirror_loads_without_a_temporary_directory(storage, monkeypatch, 
         read_only.setattr(tempfile, "_candidate_tempdir_list", lambda: [str(tmp_path / "missing")])
         with storage.mirror("state") as mirror:
             assert {key: entry.value for key, entry in mirror.items()} == values
+
+
+@without_pooler
+def test_watch_holds_a_batch_of_large_values_only_once(storage, raw):
+    raw.execute("INSERT INTO mesh_state (key, value) SELECT generate_series(1, 30), repeat('x', 1048576)::bytea")
+    tracemalloc.start()
+    try:
+        with closing(storage.watch("state")) as watch:
+            assert len(next(watch).changes) == 30
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 1.5 * 30 * 2**20
 
 
 @without_pooler

@@ -7,6 +7,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
 
+from tests.support.helpers import listening
+
 
 class Hex(sa.TypeDecorator):
     impl = sa.LargeBinary
@@ -116,3 +118,37 @@ def test_cascade_follows_the_stored_value_of_a_unique_column(storage, url, raw, 
         elif change == "renamed by an expression":
             job.name = sa.func.upper(Job.name)
     assert raw.execute("SELECT id FROM steps").fetchall() == [(2,)]
+
+
+def test_cascade_over_composite_keys_fetches_no_children_of_other_parents(storage, url, raw):
+    class Base(DeclarativeBase):
+        pass
+
+    class Step(Base):
+        __tablename__ = "steps"
+        host = mapped_column(sa.Integer, primary_key=True)
+        minute = mapped_column(sa.Integer, primary_key=True)
+        job_id = mapped_column(sa.ForeignKey("jobs.id"))
+
+    class Job(Base):
+        __tablename__ = "jobs"
+        id = mapped_column(sa.Integer, primary_key=True)
+        steps = relationship(Step, cascade="all, delete-orphan", lazy="selectin")
+
+    def count_rows(_connection, cursor, statement, *_):
+        fetched.append(cursor.rowcount if statement.startswith("SELECT") else 0)
+
+    create_tables(Base.metadata, url, raw)
+    raw.execute("INSERT INTO jobs SELECT generate_series(0, 29)")
+    raw.execute("INSERT INTO steps SELECT h, m, (h + m) % 30 FROM generate_series(0, 29) h, generate_series(0, 29) m")
+    fetched = []
+    with storage.begin() as uow:
+        job = uow.session.get(Job, 0)
+        assert len(job.steps) == 30
+        uow.commit()
+        raw.execute("UPDATE steps SET job_id = 1 WHERE (host, minute) = (0, 0)")
+        uow.session.delete(job)
+        with listening("after_cursor_execute", count_rows):
+            uow.commit()
+    assert sum(fetched) == 1
+    assert raw.execute("SELECT count(*) FROM steps").fetchone() == (30 * 30 - 29,)
