@@ -15,6 +15,7 @@ import pytest
 from mesh_storage import (
     AlreadyExistsError,
     ConfigurationError,
+    InvalidInputError,
     Mesh,
     MeshStorage,
     MeshStorageError,
@@ -22,11 +23,13 @@ from mesh_storage import (
     Node,
     Route,
     SchemaMismatchError,
+    Settings,
     StorageTimeoutError,
     UnavailableError,
     UnitOfWork,
     testing,
 )
+from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.sync._lifecycle.unit_of_work_context import UnitOfWorkContext
 from tests.support import both_apis, reusable_database
@@ -188,3 +191,14 @@ def test_enum_members_are_stored_by_value(storage: MeshStorage) -> None:
 def test_unentered_unit_of_work_error_suggests_with_statement(scope: type[Any]) -> None:
     with pytest.raises(AttributeError, match=r"with statement.*uow\.nodes"):
         scope.__new__(scope).nodes  # noqa: B018
+
+
+@pytest.mark.parametrize("storage_class", [MeshStorage, AsyncMeshStorage])
+def test_settings_in_place_of_the_url_get_a_hint(storage_class):
+    with pytest.raises(InvalidInputError, match="pass it as settings="):
+        storage_class.open(Settings(url="memory:"))
+
+
+def test_async_storage_that_was_not_awaited_says_so():
+    with pytest.raises(AttributeError, match="'nodes'; await it, or pass lazy=True"):
+        AsyncMeshStorage.open("memory:").nodes.count()
