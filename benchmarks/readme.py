@@ -82,17 +82,13 @@ def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
 
 def _format_losses(report: Report) -> str:
     bulk = report.comparison("add 10,000 nodes and 50,000 routes", "psycopg, COPY")
-    queue = report.comparison("queue: claim and acknowledge by 50, 4 processes", "pgmq")
-    read = report.comparison("get one state", "psycopg")
     append = report.comparison("append one log entry", "psycopg")
     alone = [workload_name(operation, 1, kind) for operation in (HEARTBEAT, STORE, READ) for kind in ("thread", "task")]
     loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     return (
-        "**The library is slower than handwritten SQL for single calls in a unit of work, and for bulk work.** A "
-        f"single sync call reaches about {read.throughput_ratio:.1f} times the throughput of a psycopg connection, "
-        f"and a log append {format_throughput(append)} times (measured in {append.version}). "
-        f"The library loads nodes and routes at {format_throughput(bulk)} times the speed of "
-        f"COPY, and drains a queue in batches of 50 at {format_throughput(queue)} times the speed of pgmq. A single "
+        "**The library is slower than handwritten SQL for single calls in a unit of work, and for bulk work.** "
+        f"It appends a log entry at {format_throughput(append)} times the speed of a psycopg connection, and loads "
+        f"nodes and routes at {format_throughput(bulk)} times the speed of COPY. A single "
         f"caller loses up to {loss:.0%} of its throughput to automatic batching."
     )
 

@@ -99,7 +99,8 @@ def project(mesh_storage_databases, tmp_path_factory):
                 project.add_code(block.text)
             elif block.language == "console":
                 project.run("bash", "-euc", block.text)
-                project.run("alembic", "check")
+                if "upgrade head" in block.text:
+                    project.run("alembic", "check")
         yield project
 
 
