@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import DeclarativeBase, mapped_column
+from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
 
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support.helpers import logged
@@ -77,6 +77,27 @@ def test_local_default_causes_one_warning_per_column(storage, define_event, set_
             uow.repository(model).add(model())
     assert len(logged(caplog, "naive_default")) == 1
     assert "Event.at" in caplog.text
+
+
+@pytest.mark.parametrize("path", ["session", "cascade"])
+def test_local_default_is_reported_without_a_repository_of_its_model(storage, set_zone, caplog, path):
+    class Base(DeclarativeBase):
+        id = mapped_column(sa.Integer, primary_key=True)
+
+    class Event(Base):
+        __tablename__ = "timed_events"
+        at = mapped_column(WITH_ZONE, default=datetime.now)
+        day_id = mapped_column(sa.ForeignKey("days.id"))
+
+    class Day(Base):
+        __tablename__ = "days"
+        events = relationship(Event)
+
+    set_zone("JST-9")
+    with storage.begin() as uow:
+        Base.metadata.create_all(uow.session.connection())
+        (uow.session if path == "session" else uow.repository(Day)).add(Day(events=[Event()]))
+    assert len(logged(caplog, "naive_default")) == 1
 
 
 def test_local_default_causes_a_warning_with_asyncio(mesh_storage_url, define_event, set_zone, caplog):

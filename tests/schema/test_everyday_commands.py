@@ -1,6 +1,8 @@
 """Alembic's everyday commands explain a wait, and refuse or report a step that would leave an incomplete schema."""
 
+import logging
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,12 +12,12 @@ from io import StringIO
 import pytest
 from alembic import command
 
-from mesh_storage import MeshStorage, StorageTimeoutError, schema
+from mesh_storage import ConfigurationError, MeshStorage, StorageTimeoutError, schema
 from mesh_storage.models import Base
-from mesh_storage.schema.migrations import lock_timeouts, runner
+from mesh_storage.schema.migrations import library_env, lock_timeouts, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.processes import ROOT
-from tests.support.schema_helpers import config, rows, run_alembic, server
+from tests.support.schema_helpers import config, execute, rows, run_alembic, server
 
 PLAIN_ENV = """
 import logging.config, os
@@ -66,7 +68,9 @@ def blocked_config(request, mesh_storage_url, tmp_path, monkeypatch):
             yield environment.config(connection=connection)
 
 
-def test_current_answers_during_a_migration(blocked_config, caplog):
+@pytest.mark.parametrize("is_disabled", [False, True])  # as after the `fileConfig` call of a standard env.py
+def test_current_answers_during_a_migration(blocked_config, caplog, monkeypatch, is_disabled):
+    monkeypatch.setattr(logging.getLogger("mesh_storage"), "disabled", is_disabled)
     blocked_config.stdout = StringIO()
     command.current(blocked_config)
     assert blocked_config.stdout.getvalue().endswith(" (head)\n")
@@ -98,6 +102,27 @@ def test_upgrade_follows_a_refused_stamp_after_create_all(url):
         assert storage.health().ok
 
 
+def test_stamp_on_a_supplied_connection_is_refused_too(url):
+    configuration = schema.alembic_config()
+    with engine_of(url).connect() as connection:
+        configuration.attributes["connection"] = connection
+        with pytest.raises(ConfigurationError, match="alembic upgrade head"):
+            command.stamp(configuration, "head")
+
+
+@pytest.mark.parametrize("has_tables", [True, False])
+def test_manual_repairs_a_stamp_that_an_earlier_release_accepted(url, monkeypatch, has_tables):
+    if has_tables:
+        Base.metadata.create_all(engine_of(url))
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(library_env, "_check_before_stamp", lambda _: None)
+        run_alembic(url, "stamp", "head")
+    execute(url, re.search("`(DROP TABLE .*?)`", (ROOT / "docs/errors.md").read_text())[1])
+    run_alembic(url, "upgrade", "head")
+    with MeshStorage.open(url) as storage:
+        assert storage.health().ok
+
+
 def test_complete_schema_can_be_stamped(mesh_storage_url):
     for target in ("base", "0020", "head"):
         run_alembic(mesh_storage_url, "stamp", target)
@@ -108,7 +133,12 @@ def test_complete_schema_can_be_stamped(mesh_storage_url):
 @pytest.mark.guarantee(name="autogenerate")
 @pytest.mark.parametrize(
     ("metadata", "is_deployed", "warns"),
-    [("models.Base.metadata", False, True), ("models.Base.metadata", True, False), ("sa.MetaData()", False, False)],
+    [
+        ("models.Base.metadata", False, True),
+        ("models.Base.metadata", True, False),
+        ("sa.MetaData()", False, False),
+        ("models.Base.metadata, include_object=lambda *_: False", False, False),
+    ],
 )
 def test_autogenerate_warns_only_if_it_omits_additions(mesh_storage_databases, tmp_path, metadata, is_deployed, warns):
     with mesh_storage_databases.fresh(with_schema=is_deployed) as url:

@@ -1,0 +1,54 @@
+"""Warn of `default=datetime.now` on a column with a time zone. Sessions run in UTC, so it is stored hours off."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import time
+from datetime import datetime
+from itertools import chain
+from typing import Any
+from weakref import WeakSet
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper, Session
+
+from mesh_storage._adapters.sqlalchemy import dialect
+
+logger = logging.getLogger("mesh_storage")
+
+_checked = WeakSet[object]()
+"""The mappers that were checked, and the columns that were reported. Several mappers may share a column."""
+
+
+def check_flushed_defaults(session: Session) -> None:
+    """Check the models of a flush, including those that no repository has used."""
+    if time.timezone or time.daylight:
+        for model in {*map(type, chain(session.new, session.dirty))}:
+            check_defaults(sa.inspect(model))
+
+
+def check_defaults(mapper: Mapper[Any]) -> None:
+    """Log a warning for each column of a model that has such a default, unless the local time is UTC."""
+    if not (time.timezone or time.daylight) or mapper in _checked:
+        return
+    _checked.add(mapper)
+    for name, column in mapper.columns.items():
+        if isinstance(column, sa.Column) and _defaults_to_local_time(column) and column not in _checked:
+            _checked.add(column)
+            logger.warning(
+                "the default of %s.%s is a local time without a time zone, which is stored as if it were UTC; "
+                "use func.now() or lambda: datetime.now(UTC)",
+                mapper.class_.__name__,
+                name,
+                extra={"event": "naive_default"},
+            )
+
+
+def _defaults_to_local_time(column: sa.Column[Any]) -> bool:
+    """A `TypeDecorator` does not count, because it may add the time zone."""
+    defaults: list[Any] = [default for default in (column.default, column.onupdate) if default and default.is_callable]
+    if not any(inspect.unwrap(default.arg) in (datetime.now, datetime.today) for default in defaults):
+        return False
+    kind = column.type.dialect_impl(dialect())
+    return isinstance(kind, sa.DateTime) and kind.timezone
