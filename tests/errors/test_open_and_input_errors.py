@@ -195,7 +195,7 @@ def test_unentered_unit_of_work_error_suggests_with_statement(scope: type[Any]) 
 
 @pytest.mark.parametrize("storage_class", [MeshStorage, AsyncMeshStorage])
 def test_settings_in_place_of_the_url_get_a_hint(storage_class):
-    with pytest.raises(InvalidInputError, match="pass it as settings="):
+    with pytest.raises(InvalidInputError, match=r"use open\(settings="):
         storage_class.open(Settings(url="memory:"))
 
 

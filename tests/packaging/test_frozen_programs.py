@@ -8,7 +8,7 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage
 from tests.support.platforms import needs_posix
-from tests.support.processes import ROOT
+from tests.support.processes import ROOT, python
 
 
 @needs_posix("the bundled server")
@@ -34,3 +34,15 @@ def test_missing_migrations_are_named(mesh_storage_url, tmp_path, missing):
     line = [sys.executable, "-c", "import sys, mesh_storage; mesh_storage.MeshStorage.open(sys.argv[1])"]
     done = subprocess.run([*line, mesh_storage_url], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert "ConfigurationError: the library's migrations are missing" in done.stderr
+
+
+def test_defaults_work_although_code_names_other_files_than_its_modules(mesh_storage_url):
+    program = """
+import sys, sqlalchemy.sql.schema
+sqlalchemy.sql.schema.__file__ = "/bundle/sqlalchemy/sql/schema.pyc"
+from mesh_storage import MeshStorage, Node
+
+with MeshStorage.open(sys.argv[1]) as storage:
+    print(storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1")).id)
+"""
+    assert python(program, mesh_storage_url).startswith("node_")
