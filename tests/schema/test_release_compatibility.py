@@ -8,7 +8,16 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorage, Message, SchemaMismatchError, backup, schema
+from mesh_storage import (
+    ConflictError,
+    InvalidInputError,
+    Mesh,
+    MeshStorage,
+    Message,
+    SchemaMismatchError,
+    backup,
+    schema,
+)
 from mesh_storage.models import table_names
 from mesh_storage.testing import Databases, NodeFactory
 from tests.schema.legacy import list_later_columns
@@ -178,6 +187,14 @@ def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: 
     assert contents(mesh_storage_url) == before
     schema.upgrade(mesh_storage_url)
     assert contents(mesh_storage_url) == before
+
+
+def test_downgrade_keeps_a_join_key_of_a_mesh_without_a_public_key(storage, mesh_storage_url):
+    mesh = storage.meshes.add(Mesh(name="office", allow_join=True))
+    storage.meshes.set_join_key(mesh.id, "correct horse")
+    with pytest.raises(ConflictError, match=r"keys of meshes \(1\)"):
+        schema.downgrade("0001", mesh_storage_url)
+    assert not storage.meshes.admits(mesh.id, "a guess")
 
 
 def test_downgrade_rejects_unknown_or_later_target_revision(mesh_storage_url: str) -> None:

@@ -152,3 +152,16 @@ def test_cascade_over_composite_keys_fetches_no_children_of_other_parents(storag
             uow.commit()
     assert sum(fetched) == 1
     assert raw.execute("SELECT count(*) FROM steps").fetchone() == (30 * 30 - 29,)
+
+
+@pytest.mark.parametrize("mapping", ["number in a text column", "composite"])
+def test_deletion_after_a_commit_spares_a_child_that_was_detached(storage, url, raw, mapping):
+    job_class, step_class = define_models(**MAPPINGS[mapping])
+    create_tables(job_class.metadata, url, raw)
+    job = job_class(steps=[step_class(name="owned"), step_class(name="detached")])
+    with storage.begin() as uow:
+        uow.session.add(job)
+        uow.commit()
+        raw.execute("UPDATE steps SET job_id = NULL WHERE name = 'detached'")
+        uow.session.delete(job)
+    assert raw.execute("SELECT name FROM steps").fetchall() == [("detached",)]

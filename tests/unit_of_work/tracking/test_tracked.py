@@ -410,3 +410,13 @@ def test_track_changes_must_be_a_flag(url, storage):
         storage.begin(track_changes="yes")
     with pytest.raises(InvalidInputError, match="track_changes"):
         MeshStorage.open(url, track_changes=None)
+
+
+def test_between_returns_only_the_routes_that_connect_both_nodes(storage):
+    with storage.begin(track_changes=True) as uow:
+        hub, left, right = uow.nodes.add_many(map(new_node, ["hub", "left", "right"]))
+        route, _ = uow.routes.add_many(
+            Route(source_node_id=spoke.id, target_node_id=hub.id, bidirectional=True) for spoke in (left, right)
+        )
+        assert uow.routes.between(left.id, right.id) == []
+        assert uow.routes.between(left.id, hub.id) == [route]
