@@ -16,8 +16,8 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import PGconn, Ping
 
 from benchmarks.harness import processes
-from benchmarks.harness.internals import EmbeddedServer
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
+from mesh_storage._postgres.embedded.server import EmbeddedServer
 from tools.citus_cluster import TIMEOUT_S, ClusterError, LocalCluster, citus_database, local_cluster, url_on
 
 _SHARDS_ON_WORKER = """

@@ -14,8 +14,8 @@ import psycopg
 from psycopg.types.json import set_json_loads
 from pydantic_core import from_json
 
-from benchmarks.harness.internals import EmbeddedServer
 from mesh_storage import MeshStorage, schema
+from mesh_storage._postgres.embedded.server import EmbeddedServer
 
 MOST_OTHER_ROWS = 1_000_000
 """The maximum number of rows in every table except the message table."""
