@@ -169,9 +169,10 @@ class Record:
                 wrong["refused, but there"].append(token)
         self._judge_direct_calls(connection, found)
         self._judge_commands(connection, found)
+        self.count_batched(connection)
 
     def _judge_direct_calls(self, connection: psycopg.Connection[Any], found: Counter[str]) -> None:
-        """Check that each direct write and each delivery took effect once, and count the batched writes."""
+        """Check that each direct write and each delivery took effect once."""
         versions = dict(connection.execute("SELECT key, version FROM mesh_state").fetchall())
         effects = Counter(token for (token,) in connection.execute(_EFFECTS))
         queued = Counter(token for (token,) in connection.execute("SELECT message_id FROM mesh_deliveries"))
@@ -184,15 +185,12 @@ class Record:
             "delivered twice": [token for token, count in effects.items() if count + queued[token] > 1],
             "partly sent": [token for token in sent if bool(found[token]) != bool(effects[token] + queued[token])],
         }
-        for (tokens,) in connection.execute(_TRANSACTIONS):
-            self.batched.update(self.direct[token] for token in tokens if token in self.direct)
 
     def _judge_commands(self, connection: psycopg.Connection[Any], found: Counter[str]) -> None:
         """Check that each command was acknowledged once, in the order of its key, and with its caller's result."""
         rows = connection.execute(_OUTCOMES).fetchall()
         stored = {id_: (token, result) for id_, token, result, _, _ in rows}
         settled = {id_: moment for id_, _, _, moment, _ in rows}
-        batched = {id_ for id_, *_, is_batched in rows if is_batched}
         queued = {id_ for (id_,) in connection.execute("SELECT message_id FROM mesh_deliveries")}
         commands = [token for token, (_, kind) in self.direct.items() if kind == "command" and found[token]]
         succeeded = [ack for ack in self.acknowledgments if ack.outcome == "acknowledged"]
@@ -212,6 +210,14 @@ class Record:
                 if id_ in settled and earlier in settled and settled[id_] < settled[earlier]
             ],
         }
+
+    def count_batched(self, connection: psycopg.Connection[Any]) -> None:
+        """Count the writes that have shared a transaction so far. The workers may still be running."""
+        self.batched.clear()
+        for (tokens,) in connection.execute(_TRANSACTIONS):
+            self.batched.update(self.direct[token] for token in tokens if token in self.direct)
+        batched = {id_ for id_, *_, is_batched in connection.execute(_OUTCOMES) if is_batched}
+        succeeded = [ack for ack in self.acknowledgments.copy() if ack.outcome == "acknowledged"]
         self.batched.update((ack.side, "ack") for ack in succeeded if ack.message_id in batched and ack.side != "drain")
 
     def figures(self, seconds: float) -> str:

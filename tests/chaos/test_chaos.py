@@ -34,6 +34,8 @@ from tests.support.processes import eventually, sockets
 pytestmark = pytest.mark.heavy
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
+EXTRA_SECONDS = 180
+"""How much longer a slow machine may take until every kind of call has occurred."""
 WORKERS = {
     "thread": [Worker] * 6 + [DirectWorker] * 12 + [Poller] * 4 + [Device] * 12,
     "task": [Worker] * 15 + [DirectWorker] * 24 + [Poller] * 8 + [Device] * 16,
@@ -187,7 +189,31 @@ def remaining(cluster: Cluster, what: str, number: int, seconds: float = 10) -> 
         time.sleep(0.05)
 
 
-@pytest.mark.timeout(SECONDS + 180)
+def list_missing_calls(record: Record) -> list[object]:
+    """Return the kinds of calls that the run must cover, but that have not yet succeeded or been batched."""
+    calls = product(WORKERS, KINDS + DEVICE_KINDS, (False, True))
+    return [
+        *(call for call in calls if not record.succeeded[call]),
+        *((side, "within") for side in WORKERS if not record.succeeded_within[side]),
+        *((*call, "batched") for call in product(WORKERS, WRITES) if not record.batched[call]),
+        *([] if any(record.batched[side, "ack"] for side in WORKERS) else [("ack", "batched")]),
+        *([] if record.disturbances["long poll cancelled"] else ["long poll cancelled"]),
+    ]
+
+
+def disturb_until_covered(cluster: Cluster, record: Record) -> None:
+    disturber = Disturber(cluster, record, SEED)
+    disturber.disturb(SECONDS)
+    deadline = time.monotonic() + EXTRA_SECONDS
+    while time.monotonic() < deadline:
+        with cluster.session() as session:
+            record.count_batched(session)
+        if not list_missing_calls(record):
+            return
+        disturber.disturb(5)
+
+
+@pytest.mark.timeout(SECONDS + EXTRA_SECONDS + 180)
 @pytest.mark.parametrize("notify", [False, True], ids=["polling", "notify"])
 def test_acknowledged_commits_survive_server_crashes_and_failovers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, notify: bool
@@ -204,24 +230,21 @@ def test_acknowledged_commits_survive_server_crashes_and_failovers(
         record.expect_none("beyond the pools", remaining(cluster, "", sessions)[sessions:])
 
     with kill_listeners(cluster.url) if notify else nullcontext(list[int]()) as ports:
-        load.run(lambda: Disturber(cluster, record, SEED).disturb(SECONDS), check)
+        started = time.monotonic()
+        load.run(lambda: disturb_until_covered(cluster, record), check)
+        seconds = time.monotonic() - started
     record.disturbances["listener killed"] = len(ports)
     record.expect_none("after close", remaining(cluster, "", 0))
     if not eventually(lambda: sockets() <= before, seconds=10):  # Wait for abandoned connection attempts to end.
         record.fault(f"{sockets() - before} sockets are still open")
     with cluster.session() as session:
         record.judge(session)
-    figures = record.figures(SECONDS)
+    figures = record.figures(seconds)
     print(figures)
     outcomes = {outcome for outcome, _ in record.told.values()}
     assert {"acknowledged", "no"} <= outcomes, figures
     assert (load.complaints, load.in_use, record.faults) == ([], {"threads": 0, "tasks": 0}, []), figures
     assert not any(record.wrong.values()), record.wrong
     assert not notify or len(set(ports)) == 2, "the storages must listen both before and after the failover"
-    calls = product(WORKERS, KINDS + DEVICE_KINDS, (False, True))
-    assert all(record.succeeded_within[side] for side in WORKERS), figures
-    assert [call for call in calls if not record.succeeded[call]] == [], figures
-    assert [call for call in product(WORKERS, WRITES) if not record.batched[call]] == [], figures
-    assert record.disturbances["long poll cancelled"], figures
+    assert list_missing_calls(record) == [], figures
     assert record.disturbances["long poll cancelled during delivery"], figures
-    assert any(record.batched[side, "ack"] for side in WORKERS), figures
