@@ -10,12 +10,20 @@ from __future__ import annotations
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Sequence
+import tomllib
+from collections.abc import Iterator, Sequence
+from importlib.metadata import distributions
 from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 ROOT = Path(__file__).parent.parent
 HOME = ROOT / "build" / "versions"
 RESOLUTIONS = {"lowest": "lowest-direct", "newest": "highest"}
+# By default, uv stops at the first index that has a package, although another may have a lower version.
+ALL_INDEXES = ("--index-strategy", "unsafe-best-match")
 TESTS = (
     "tests/test_dependencies.py",
     "tests/test_dependency_fallbacks.py",
@@ -48,14 +56,39 @@ def prepare(name: str) -> Path:
     """Create or update the virtual environment for `lowest` or `newest`, and return its Python executable."""
     home = HOME / name
     packages = HOME / f"{name}.txt"
+    overrides = HOME / "overrides.txt"
+    HOME.mkdir(parents=True, exist_ok=True)
+    # The extra `testing` supports an older pytest than `make test`, which selects tests by a marker's arguments.
+    overrides.write_text("pytest>=8,<9\n")
     uv("pip", "compile", "--resolution", RESOLUTIONS[name], "--python", sys.executable, "--extra", "dev-tests",
-       "--upgrade", "pyproject.toml", "--output-file", str(packages))  # fmt: skip
+       "--upgrade", "--overrides", str(overrides), "pyproject.toml", "--output-file", str(packages),
+       *ALL_INDEXES)  # fmt: skip
     uv("venv", "--allow-existing", "--python", sys.executable, str(home))
     python = home / "bin" / "python"
-    uv("pip", "sync", "--python", str(python), str(packages))
+    uv("pip", "sync", "--python", str(python), str(packages), *ALL_INDEXES)
     directory = sysconfig.get_path("purelib", vars={"base": str(home)})
     (Path(directory) / "mesh_storage.pth").write_text(f"{ROOT}\n")
+    if name == "lowest" and (mismatches := [*compare_with_bounds(ROOT / "pyproject.toml", Path(directory))]):
+        sys.exit("\n".join(["these dependencies are not installed at their lower bounds:", *mismatches]))
     return python
+
+
+def compare_with_bounds(pyproject: Path, site_packages: Path) -> Iterator[str]:
+    """Describe each dependency of the library or its extras whose installed version is not its lower bound."""
+    project = tomllib.loads(pyproject.read_text(encoding="utf-8"))["project"]
+    declared = [*project["dependencies"]]
+    for extra, requirements in project["optional-dependencies"].items():
+        if extra != "dev":  # The linters and servers of this extra have no bounds, and are not installed.
+            declared += requirements
+    bounds: dict[str, Version] = {}
+    for requirement in map(Requirement, declared):
+        name = canonicalize_name(requirement.name)
+        for bound in (Version(part.version) for part in requirement.specifier if part.operator == ">="):
+            bounds[name] = min(bound, bounds.get(name, bound))
+    installed = {canonicalize_name(found.name): found.version for found in distributions(path=[str(site_packages)])}
+    for name, bound in bounds.items():
+        if name not in installed or Version(installed[name]) != bound:
+            yield f"{name}: the bound is {bound}, but {installed.get(name, 'no version')} is installed"
 
 
 def uv(*arguments: str) -> None:
