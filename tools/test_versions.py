@@ -16,7 +16,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 
 from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
+from packaging.utils import NormalizedName, canonicalize_name
 from packaging.version import Version
 
 ROOT = Path(__file__).parent.parent
@@ -80,7 +80,7 @@ def compare_with_bounds(pyproject: Path, site_packages: Path) -> Iterator[str]:
     for extra, requirements in project["optional-dependencies"].items():
         if extra != "dev":  # The linters and servers of this extra have no bounds, and are not installed.
             declared += requirements
-    bounds: dict[str, Version] = {}
+    bounds: dict[NormalizedName, Version] = {}
     for requirement in map(Requirement, declared):
         name = canonicalize_name(requirement.name)
         for bound in (Version(part.version) for part in requirement.specifier if part.operator == ">="):
