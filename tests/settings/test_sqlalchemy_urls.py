@@ -28,7 +28,7 @@ def read_parameters(url):
 
 
 def describe_as_tracker(error):
-    """Return what an error tracker records: messages, and the library's local variables with tuples expanded."""
+    """Return the records of an error tracker: messages, and the library's local variables with tuples expanded."""
     records = []
     while error is not None:
         records.append(str(error))
