@@ -2,7 +2,6 @@
 
 import logging
 import re
-from urllib.parse import quote
 
 import psycopg
 import pytest
@@ -35,7 +34,13 @@ def adds_all(run, uow, **_):
     assert uow.nodes.count() == 3
 
 
-@checks("`merge`, or an upsert")
+@checks("`merge`")
+def merges(run, uow, node, **_):
+    run(node=Node(id=node.id, name="renamed", ip_address="10.0.0.9"))
+    assert [(found.id, found.name) for found in uow.nodes.list()] == [(node.id, "renamed")]
+
+
+@checks("an upsert")
 def upserts(run, uow, node, **_):
     run(node=Node(name=node.name, ip_address="10.0.0.9"))
     assert [(found.id, found.ip_address) for found in uow.nodes.list()] == [(node.id, "10.0.0.9")]
@@ -86,10 +91,8 @@ def sizes_the_pool(run, **_):
 
 
 @checks("`connect_args`")
-def passes_parameters(run, raw, **_):
-    info = raw.info
-    login = ":".join(quote(part, "") for part in (info.user, info.password) if part)
-    with run(url=f"postgresql://{login}@{quote(info.host, '')}:{info.port}/{info.dbname}") as storage:
+def passes_parameters(run, **_):
+    with run() as storage:
         assert show(storage, "application_name") == "api"
 
 
@@ -103,11 +106,13 @@ def test_each_call_of_the_table_has_a_check():
 
 
 @pytest.mark.parametrize("habit", CALLS)
-def test_call_replaces_the_habit(habit, storage, uow, raw, mesh_storage_url, monkeypatch, caplog):
+def test_call_replaces_the_habit(habit, storage, uow, raw, mesh_storage_url, caplog):
     def run(**given):
         modules = {"logging": logging, "MeshStorage": MeshStorage, "Node": Node, "Settings": Settings}
-        return eval(CALLS[habit], modules | {"storage": storage, "uow": uow, "node": node} | given)  # noqa: S307
+        names = {"storage": storage, "uow": uow, "node": node, "url": mesh_storage_url}
+        separator = "&" if "?" in mesh_storage_url else "?"
+        call = CALLS[habit].replace("postgresql://db/mesh?", mesh_storage_url + separator)
+        return eval(call, modules | names | given)  # noqa: S307
 
-    monkeypatch.setenv("MESH_STORAGE_URL", mesh_storage_url)
     node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
     CHECKS[habit](run, uow=uow, node=node, raw=raw, caplog=caplog)

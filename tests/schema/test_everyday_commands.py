@@ -12,7 +12,7 @@ from io import StringIO
 import pytest
 from alembic import command
 
-from mesh_storage import ConfigurationError, MeshStorage, StorageTimeoutError, schema
+from mesh_storage import MeshStorage, StorageTimeoutError, schema
 from mesh_storage.models import Base
 from mesh_storage.schema.migrations import library_env, lock_timeouts, runner
 from tests.schema.alembic_environment import Environment, engine_of
@@ -102,12 +102,14 @@ def test_upgrade_follows_a_refused_stamp_after_create_all(url):
         assert storage.health().ok
 
 
-def test_stamp_on_a_supplied_connection_is_refused_too(url):
+def test_fixture_can_still_stamp_on_its_own_connection_after_create_all(url):
     configuration = schema.alembic_config()
-    with engine_of(url).connect() as connection:
+    with engine_of(url).begin() as connection:
+        Base.metadata.create_all(connection)
         configuration.attributes["connection"] = connection
-        with pytest.raises(ConfigurationError, match="alembic upgrade head"):
-            command.stamp(configuration, "head")
+        command.stamp(configuration, "head")
+    with MeshStorage.open(url) as storage:
+        assert storage.nodes.count() == 0
 
 
 @pytest.mark.parametrize("has_tables", [True, False])

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pytest_environment import IS_DISTRIBUTED
+
 TESTS = Path(__file__).parents[1]
 POOLER_MATTERS = (
     "aio/",
@@ -28,6 +30,8 @@ def is_left_out(path, parameters):
 
 @pytest.hookimpl(tryfirst=True)  # The markers must exist before `-m` is applied.
 def pytest_collection_modifyitems(items):
+    if IS_DISTRIBUTED:  # `make test-citus` omits heavy tests, and nothing else runs these cases on Citus.
+        return
     for item in items:
         values = item.callspec.params.values() if hasattr(item, "callspec") else ()
         parameters = [value for value in values if isinstance(value, str)]
