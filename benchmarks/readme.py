@@ -87,8 +87,8 @@ def _format_losses(report: Report) -> str:
     loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     return (
         "**The library is slower than handwritten SQL for single calls in a unit of work, and for bulk work.** "
-        f"It appends a log entry at {format_throughput(append)} times the speed of a psycopg connection, and loads "
-        f"nodes and routes at {format_throughput(bulk)} times the speed of COPY. A single "
+        f"It appends a log entry at {format_throughput(append)} times the speed of a psycopg connection (measured in "
+        f"{append.version}), and loads nodes and routes at {format_throughput(bulk)} times the speed of COPY. A single "
         f"caller loses up to {loss:.0%} of its throughput to automatic batching."
     )
 
