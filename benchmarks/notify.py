@@ -143,7 +143,7 @@ def format_table(results: dict[str, Any]) -> str:
         [f"Throughput of {_SENDERS} sending threads", _format_ratio(results["senders"])],
         ["Client and server CPU per event of a fleet of 10,000 nodes", _format_ratio(results["fleet"])],
     ]
-    return markdown.table([f"Measurement of {results['version']}", "With `notify`, relative to the default"], rows)
+    return markdown.table(["Measurement", "With `notify`, relative to the default"], rows)
 
 
 def main() -> None:

@@ -121,13 +121,12 @@ def _direct_calls(report: Report) -> str:
             f"{1e6 / each.wall_baseline:,.0f}",
             format_throughput(each),
             *(_optional(report, each.workload, baseline, format_throughput) for baseline in (ASYNCPG, UNBATCHED)),
-            each.version,
         ]
         for each in report.comparisons
         if each.baseline == PSYCOPG
     ]
     head = ["Workload", "mesh_storage, calls/s", "psycopg pool, calls/s", "Relative to the psycopg pool"]
-    head += ["Relative to asyncpg", f"Relative to `{UNBATCHED}`", "Version"]
+    head += ["Relative to asyncpg", f"Relative to `{UNBATCHED}`"]
     return markdown.table(head, _required(rows, "direct calls"))
 
 
@@ -140,24 +139,23 @@ def _calls(report: Report) -> str:
             f"{each.cpu_ours:.1f} / {each.cpu_baseline:.1f}",
             f"{each.cpu_ratio:.2f}",
             format_throughput(each),
-            each.version,
         ]
         for each in comparisons
     ]
-    head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio", "Version"]
+    head = ["Workload", "Baseline", "CPU µs, mesh_storage / baseline", "CPU ratio", "Throughput ratio"]
     return markdown.table(head, rows, text_columns=2)
 
 
 def _other_comparisons(report: Report) -> str:
     """Return the comparisons that no other table has: those with a workload's first baseline, and every loss."""
     rows = [
-        [result.workload, result.baseline, f"{result.cpu_ratio:.2f}", format_throughput(result), result.version]
+        [result.workload, result.baseline, f"{result.cpu_ratio:.2f}", format_throughput(result)]
         for result in report.comparisons
         if not result.workload.startswith(("direct:", "application model:", "fallback:", "queue:"))
         and (result.workload, result.baseline) not in (*_CALLS, *_IN_README)
         and (result is report.comparison(result.workload) or result.throughput_ratio < 1)
     ]
-    return markdown.table(["Workload", "Baseline", "CPU ratio", "Throughput ratio", "Version"], rows, text_columns=2)
+    return markdown.table(["Workload", "Baseline", "CPU ratio", "Throughput ratio"], rows, text_columns=2)
 
 
 def _application_models(report: Report) -> str:
@@ -196,9 +194,9 @@ def _queues(report: Report) -> str:
             _optional(report, workload, baseline, format_throughput)
             for baseline in (plain.baseline, *peers, "its own consume")
         ]
-        rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios, plain.version])
+        rows.append([label, f"{plain.cpu_ours:,.0f}", *ratios])
     head = ["Claim and acknowledge", "Client CPU per message, µs", "Plain psycopg on the same tables"]
-    return markdown.table([*head, *peers, "`consume`", "Version"], rows)
+    return markdown.table([*head, *peers, "`consume`"], rows)
 
 
 def _measurements(name: str, report: Report) -> str:
@@ -267,6 +265,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         partial_run = Report.from_json(given.merge.read_text(encoding="utf-8"))
         if partial_run.quick or partial_run.failures:
             parser.error(f"{given.merge} must come from a run without --quick or failures")
+        if partial_run.version != report.version:
+            parser.error(f"{given.results} describes {report.version}; measure {partial_run.version} in a complete run")
         report.merge(partial_run)
         given.results.write_text(report.json(), encoding="utf-8")
     problems = [f"{name} failed during the run" for name in report.failures]

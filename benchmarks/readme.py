@@ -65,7 +65,7 @@ def _format_figures(report: Report) -> str:
             f"{notified:.1f} ms",
         ],
     ]
-    return markdown.table(["Task", "Ratio in the same run", f"Result of {writes.version}"], rows, text_columns=3)
+    return markdown.table(["Task", "Ratio in the same run", f"Result of {report.version}"], rows, text_columns=3)
 
 
 def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
@@ -87,9 +87,9 @@ def _format_losses(report: Report) -> str:
     loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     return (
         "**The library is slower than handwritten SQL for single calls in a unit of work, and for bulk work.** "
-        f"It appends a log entry at {format_throughput(append)} times the speed of a psycopg connection (measured in "
-        f"{append.version}), and loads nodes and routes at {format_throughput(bulk)} times the speed of COPY. A single "
-        f"caller loses up to {loss:.0%} of its throughput to automatic batching."
+        f"It appends a log entry at {format_throughput(append)} times the speed of a psycopg connection, and "
+        f"loads nodes and routes at {format_throughput(bulk)} times the speed of COPY. A single caller "
+        f"loses up to {loss:.0%} of its throughput to automatic batching."
     )
 
 

@@ -13,7 +13,6 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from benchmarks.harness.database import Database
-from mesh_storage import __version__
 
 WARM_UP_CALLS = 20
 _FULL_SIZE = 1000
@@ -88,7 +87,6 @@ class Comparison:
     cpu_ratio: float
     """The median of the per-round ratios, which is robust to changes in machine speed."""
     throughput_ratio: float
-    version: str = __version__
 
 
 def compare(

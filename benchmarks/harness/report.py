@@ -50,6 +50,11 @@ class Report:
     failures: list[str] = field(default_factory=list)
     """The names of the benchmarks that raised an exception."""
 
+    @property
+    def version(self) -> str:
+        """The version of the library that was measured."""
+        return self.machine["mesh-storage"]
+
     def comparison(self, workload: str, baseline: str | None = None) -> Comparison:
         """Return a workload's comparison with `baseline`, or with its primary baseline if `baseline` is None."""
         for one in self.comparisons:

@@ -24,7 +24,7 @@ import pytest
 
 import benchmarks.workloads
 from benchmarks import __main__ as command
-from benchmarks import disk, page
+from benchmarks import disk, notify, page
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.measurement import Measurement
@@ -129,9 +129,21 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
     results = Path(shutil.copy(page.RESULTS, tmp_path))
     expected = Report.from_json(results.read_text())
     expected.comparisons[1] = dataclasses.replace(expected.comparisons[1], cpu_ratio=123.0)
-    (tmp_path / "partial.json").write_text(Report(comparisons=[expected.comparisons[1]]).json())
-    page.main([str(results), "--merge", str(tmp_path / "partial.json"), "--page", str(page_copy)])
+    partial_run = tmp_path / "partial.json"
+    arguments = [str(results), "--merge", str(partial_run), "--page", str(page_copy)]
+    partial_run.write_text(Report(machine=expected.machine, comparisons=[expected.comparisons[1]]).json())
+    page.main(arguments)
     assert Report.from_json(results.read_text()) == expected
+
+    partial_run.write_text(Report(machine={"mesh-storage": "0.1.0"}).json())
+    with pytest.raises(SystemExit, match=r"^2$"):
+        page.main(arguments)
+
+
+def test_performance_page_names_only_the_measured_version():
+    named = re.findall(r"\b\d+\.\d+\.\d+\b", notify.PAGE.read_text())
+    assert named == [Report.from_json(page.RESULTS.read_text()).version]
+    assert named == [json.loads(notify.RESULTS.read_text())["version"]]
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:
