@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import sqlalchemy as sa
+from sqlalchemy.orm import DeclarativeBase, mapped_column
 
 from mesh_storage import MeshStorage, Message, schema
 from tests.docs.conftest import DOCS
@@ -11,9 +15,12 @@ from tests.support.schema_helpers import Connection
 
 def run_check(connection: Connection, heading: str) -> list[tuple[object, ...]]:
     """Run the first query under a heading of the upgrade notes."""
+    return connection.execute(find_statement(heading, 1)).fetchall()
+
+
+def find_statement(heading, number):
     section = (DOCS / "upgrading.md").read_text().split(f"### {heading}\n")[1]
-    query = section.split("```text\n")[1].partition("```")[0]
-    return connection.execute(query.encode()).fetchall()
+    return section.split("```text\n")[number].partition("```")[0]
 
 
 def make_message(message_id: str, to_node: str) -> Message:
@@ -66,3 +73,30 @@ def test_queue_check_lists_skipped_messages_until_they_are_queued(mesh_storage, 
     assert messages.enqueue(since=0) == 1
     assert run_check(raw, "Messages that were never queued") == []
     assert messages.backlog("b").due == 3
+
+
+def test_local_time_check_shows_the_offset_and_its_repair_removes_it(mesh_storage, raw):
+    heading = "Local times that were stored as UTC"
+    berlin = ZoneInfo("Europe/Berlin")
+    times = [datetime(2026, 1, 15, tzinfo=UTC), datetime(2026, 7, 15, tzinfo=UTC), datetime.now(UTC)]
+
+    class Base(DeclarativeBase):
+        pass
+
+    class Reading(Base):
+        __tablename__ = "readings"
+        id = mapped_column(sa.Integer, primary_key=True)
+        created_at = mapped_column(
+            sa.DateTime(timezone=True), default=lambda: now.astimezone(berlin).replace(tzinfo=None)
+        )
+
+    with mesh_storage.begin() as uow:
+        Base.metadata.create_all(uow.session.connection())
+        for now in times:  # noqa: B007 (the default reads it)
+            uow.repository(Reading).add(Reading())
+    ((offset,),) = run_check(raw, heading)
+    assert abs(offset - berlin.utcoffset(times[-1].astimezone(berlin))) < timedelta(minutes=5)
+
+    raw.execute("INSERT INTO readings VALUES (41001, %s)", times[:1])
+    raw.execute(find_statement(heading, 2))
+    assert [time for (time,) in raw.execute("SELECT created_at FROM readings ORDER BY id")] == [*times, times[0]]

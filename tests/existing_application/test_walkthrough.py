@@ -25,6 +25,7 @@ INBOX_WORKERS = ["app.inbox_worker", "app.async_worker"]
 each_inbox_worker = pytest.mark.parametrize("worker", INBOX_WORKERS)
 
 PAGE = [block for block in BLOCKS if block.document == "existing-application.md"]
+NOTES = [block for block in BLOCKS if block.document == "upgrading.md"]
 REQUEST_REPAIRS = """
 import sys
 from app.db import SessionLocal
@@ -223,7 +224,6 @@ def test_autocommit_engine_fails_before_the_message_is_recorded(project, storage
 
 
 def test_upgrade_notes_repair_an_inbox_that_inherited_an_id(project, mesh_storage_databases, tmp_path):
-    notes = [block for block in BLOCKS if block.document == "upgrading.md"]
     shutil.copytree(project.directory, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*_inbox.py"))
     models = tmp_path / "app/models.py"
     current = models.read_text()
@@ -234,19 +234,44 @@ def test_upgrade_notes_repair_an_inbox_that_inherited_an_id(project, mesh_storag
         damaged.run("bash", "-euc", "alembic upgrade head; alembic revision --autogenerate; alembic upgrade head")
         send(storage, "gw-1")
         raw.execute("INSERT INTO inbox SELECT 'gw-1', 'worker', gen_random_uuid() FROM generate_series(1, 3)")
-        key_query = find_block(notes, "SELECT pg_get_constraintdef")
+        key_query = find_block(NOTES, "SELECT pg_get_constraintdef")
         assert raw.execute(key_query).fetchall() == [("PRIMARY KEY (message_id, receiver, id)",)]
-        assert raw.execute(find_block(notes, "SELECT message_id, receiver, count")).fetchall() == [
+        assert raw.execute(find_block(NOTES, "SELECT message_id, receiver, count")).fetchall() == [
             ("gw-1", "worker", 3)
         ]
 
         models.write_text(current)
         damaged.run("alembic", "revision", "--autogenerate", "--rev-id", "repair", "--message", "key")
         revision = tmp_path / "migrations/versions/repair_key.py"
-        repair = textwrap.indent(find_block(notes, "op.execute(\n"), "    ")
+        repair = textwrap.indent(find_block(NOTES, "op.execute(\n"), "    ")
         revision.write_text(revision.read_text().replace("def downgrade", f"{repair}\n\ndef downgrade"))
         damaged.run("bash", "-euc", "alembic upgrade head; alembic check")
         assert raw.execute(key_query).fetchall() == [("PRIMARY KEY (message_id, receiver)",)]
         with damaged.running("app.inbox_worker"):
             assert eventually(lambda: count_rows(raw, "mesh_deliveries") == 0)
         assert (count_rows(raw, "inbox"), read_tickets(raw)) == (1, [])
+
+
+def test_upgrade_notes_resend_the_messages_whose_work_was_lost(project, storage, raw):
+    def drain(worker, habit):
+        with project.running(worker, HABIT=habit):
+            assert eventually(lambda: count_rows(raw, "mesh_deliveries") == 0)
+
+    current = (project.directory / "app/inbox_worker.py").read_text()
+    (project.directory / "app/released_worker.py").write_text(current.replace("session.commit()", ""))
+    send(storage, "applied")
+    drain("app.released_worker", "commit_twice")
+    send(storage, "lost")
+    group_message = Message(id="x" * 64, from_node="api", to_node="everyone", content=b"to a group")
+    storage.messages.send(group_message, receivers=["worker"])
+    drain("app.released_worker", "leave_commit_to_caller")
+    assert read_tickets(raw) == [("applied", "open")]
+
+    query = find_block(NOTES, "SELECT DISTINCT inbox")
+    (project.directory / "lost.sql").write_text(query)
+    project.run("bash", "-euc", "mesh-storage psql -- --csv -f lost.sql > lost.csv")
+    for _ in range(2):
+        project.run("python", "-c", find_block(NOTES, "import csv"))
+        drain("app.inbox_worker", "leave_commit_to_caller")
+        assert read_tickets(raw) == [("applied", "open"), ("lost", "open"), ("to a group", "open")]
+    assert raw.execute(query).fetchall() == []
