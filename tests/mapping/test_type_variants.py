@@ -37,19 +37,43 @@ class PrefixedInLowerCase(Prefixed):
         return sa.func.lower(column, type_=self)
 
 
-@pytest.mark.parametrize("length", [17, None])
-@pytest.mark.parametrize("variant", [MacAddress, pg.MACADDR, Prefixed, PrefixedInLowerCase, sa.Text])
-def test_key_with_a_variant_is_found(uow, url, variant, length):
+def define_adapter(url, length, variant):
     class Base(DeclarativeBase):
         pass
 
     class Adapter(Base):
         __tablename__ = f"keys_{uuid4().hex}"
-        address = mapped_column(sa.String(length).with_variant(variant(), "postgresql"), primary_key=True)
+        address = mapped_column(sa.String(length).with_variant(variant, "postgresql"), primary_key=True)
 
     Base.metadata.create_all(engine_of(url))
-    adapters = uow.repository(Adapter)
-    adapters.add(Adapter(address=ADDRESS))
+    return Adapter
+
+
+@pytest.mark.parametrize("length", [17, None])
+@pytest.mark.parametrize("variant", [MacAddress, pg.MACADDR, Prefixed, PrefixedInLowerCase, sa.Text])
+def test_key_with_a_variant_is_found(uow, url, variant, length):
+    model = define_adapter(url, length, variant())
+    adapters = uow.repository(model)
+    adapters.add(model(address=ADDRESS))
     assert [*adapters.get_many([ADDRESS])] == [ADDRESS]
     assert adapters.get(ADDRESS).address == ADDRESS
-    assert adapters.count(Adapter.address.in_([ADDRESS])) == 1
+    assert adapters.count(model.address.in_([ADDRESS])) == 1
+
+
+def test_domain_variant_allows_more_values_than_a_statement_has_parameters(uow, url):
+    model = define_adapter(url, 17, pg.DOMAIN(f"address_{uuid4().hex}", sa.Text()))
+    adapters = uow.repository(model)
+    adapters.add(model(address="7"))
+    assert adapters.count(model.address.in_([*map(str, range(70_000))])) == 1
+
+
+def test_citext_variant_ignores_case(mesh_storage, mesh_storage_url):
+    with engine_of(mesh_storage_url).begin() as connection:
+        if not connection.scalar(sa.text("SELECT 1 FROM pg_available_extensions WHERE name = 'citext'")):
+            pytest.skip("the server has no citext")
+        connection.execute(sa.text("CREATE EXTENSION citext"))
+    model = define_adapter(mesh_storage_url, 17, pg.CITEXT())
+    adapters = mesh_storage.repository(model)
+    adapters.add(model(address="ab"))
+    assert adapters.count(model.address.in_(["AB"])) == 1
+    assert [adapter.address for adapter in adapters.get_many(["AB"]).values()] == ["ab"]
