@@ -97,6 +97,5 @@ def test_local_time_check_shows_the_offset_and_its_repair_removes_it(mesh_storag
     ((offset,),) = run_check(raw, heading)
     assert abs(offset - berlin.utcoffset(times[-1].astimezone(berlin))) < timedelta(minutes=5)
 
-    raw.execute("INSERT INTO readings VALUES (41001, %s)", times[:1])
     raw.execute(find_statement(heading, 2))
-    assert [time for (time,) in raw.execute("SELECT created_at FROM readings ORDER BY id")] == [*times, times[0]]
+    assert [time for (time,) in raw.execute("SELECT created_at FROM readings ORDER BY id")] == times

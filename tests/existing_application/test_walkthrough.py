@@ -269,7 +269,7 @@ def test_upgrade_notes_resend_the_messages_whose_work_was_lost(project, storage,
 
     query = find_block(NOTES, "SELECT DISTINCT inbox")
     (project.directory / "lost.sql").write_text(query)
-    project.run("bash", "-euc", "mesh-storage psql -- --csv -f lost.sql > lost.csv")
+    project.run("bash", "-euc", "mesh-storage psql -- --csv -v ON_ERROR_STOP=1 -f lost.sql > lost.csv")
     for _ in range(2):
         project.run("python", "-c", find_block(NOTES, "import csv"))
         drain("app.inbox_worker", "leave_commit_to_caller")
