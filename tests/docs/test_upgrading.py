@@ -92,8 +92,8 @@ def test_local_time_check_shows_the_offset_and_its_repair_removes_it(mesh_storag
 
     with mesh_storage.begin() as uow:
         Base.metadata.create_all(uow.session.connection())
-        for now in times:  # noqa: B007 (the default reads it)
-            uow.repository(Reading).add(Reading())
+        for key, now in enumerate(times, start=40):  # noqa: B007 (the default reads the time)
+            uow.repository(Reading).add(Reading(id=key))
     ((offset,),) = run_check(raw, heading)
     assert abs(offset - berlin.utcoffset(times[-1].astimezone(berlin))) < timedelta(minutes=5)
 
