@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import threading
+import traceback
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import psycopg
 
@@ -24,9 +25,12 @@ def kill_listeners(url: str) -> Generator[list[int]]:
 
     def keep_killing() -> None:
         while not stop.wait(0.5):
-            # The test may have stopped or frozen the server.
-            with suppress(psycopg.OperationalError), psycopg.connect(url, autocommit=True, connect_timeout=2) as admin:
-                ports.extend(port for port, was_killed in admin.execute(_KILL) if was_killed)
+            try:
+                with psycopg.connect(url, autocommit=True, connect_timeout=2) as admin:
+                    ports.extend(port for port, was_killed in admin.execute(_KILL) if was_killed)
+            except psycopg.OperationalError as error:  # The test may have stopped or frozen the server.
+                # After a timeout, a reference cycle keeps psycopg's socket open, which would look like a library leak.
+                traceback.clear_frames(error.__traceback__)
 
     with ThreadPoolExecutor(1) as threads:
         killing = threads.submit(keep_killing)

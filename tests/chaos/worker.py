@@ -21,7 +21,7 @@ CONNECT_TIMEOUT_S = 4.0
 STATEMENT_TIMEOUT_S = 2.0
 LOCK_TIMEOUT_S = 1.0
 OPENING_S = POOL_TIMEOUT_S + CONNECT_TIMEOUT_S
-"""The time limit for beginning a unit of work that has no timeout: the pool timeout plus the connect timeout."""
+"""The time limit for acquiring a connection without a timeout: the pool timeout plus the connect timeout."""
 SILENCE_S = STATEMENT_TIMEOUT_S + 5
 """The time limit for a call without a timeout when the server is unresponsive (docs/semantics.md, Timeouts)."""
 HEALTH_S = 2.0
@@ -104,7 +104,7 @@ class Worker:
     async def _begun(self) -> AsyncGenerator[Any]:
         """Begin a unit of work without a timeout. Each call in it is timed separately."""
         scope = self._storage.begin()
-        with self._limit("opening", OPENING_S):
+        with self._limit("opening", 0):
             uow = await scope.__aenter__()
         try:
             yield uow
@@ -132,7 +132,8 @@ class Worker:
 
     async def _plain(self, token: str) -> None:
         async with self._told(token, 2), self._begun() as uow:
-            await self._within(SILENCE_S, self._store(uow, token, "a"))
+            # The first call also acquires the connection.
+            await self._within(OPENING_S + SILENCE_S, self._store(uow, token, "a"))
             await self._sleep(self._random.uniform(0.0, 0.2))
             await self._within(SILENCE_S, self._store(uow, token, "b"))
 
