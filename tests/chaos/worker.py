@@ -21,7 +21,7 @@ CONNECT_TIMEOUT_S = 4.0
 STATEMENT_TIMEOUT_S = 2.0
 LOCK_TIMEOUT_S = 1.0
 OPENING_S = POOL_TIMEOUT_S + CONNECT_TIMEOUT_S
-"""The time limit for acquiring a connection without a timeout: the pool timeout plus the connect timeout."""
+"""The time that a call without a timeout may spend on acquiring a connection."""
 SILENCE_S = STATEMENT_TIMEOUT_S + 5
 """The time limit for a call without a timeout when the server is unresponsive (docs/semantics.md, Timeouts)."""
 HEALTH_S = 2.0

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
+import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
@@ -99,3 +102,30 @@ def test_local_time_check_shows_the_offset_and_its_repair_removes_it(mesh_storag
 
     raw.execute(find_statement(heading, 2))
     assert [time for (time,) in raw.execute("SELECT created_at FROM readings ORDER BY id")] == times
+
+
+RESEND_FOR_EACH_TENANT = """
+import os, pathlib, sys
+
+os.environ["MESH_STORAGE_URL"] = storage.url
+for name in ("red", "blue"):
+    tenant.set(name)
+    storage.messages.send(Message(id=f"{name}/1", from_node="api", to_node="worker", content=name.encode()))
+    storage.messages.ack(storage.messages.claim("worker"))
+    pathlib.Path("lost.csv").write_text(f"message_id,receiver\\n{name}/1,worker\\n")
+    exec(sys.argv[1], {})
+for name in ("red", "blue"):
+    tenant.set(name)
+    print(name, [delivery.message.content for delivery in storage.messages.claim("worker")])
+storage.close()
+"""
+
+
+@pytest.mark.heavy
+def test_resent_copy_belongs_to_the_selected_tenant(tmp_path):
+    setup = (DOCS / "tenants.md").read_text().split("```python\n")[1].partition("```")[0]
+    section = (DOCS / "upgrading.md").read_text().split("### Messages whose work was lost\n")[1]
+    resend = section.split("```python no-run\n")[1].partition("```")[0]
+    command = [sys.executable, "-c", setup + RESEND_FOR_EACH_TENANT, resend]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.stdout.splitlines()[-2:] == ["red [b'red']", "blue [b'blue']"], result.stderr
