@@ -33,7 +33,7 @@ CONTRACT = {
 }
 """The tests of each release's core behavior. The paths are in the release's commit, not in this checkout."""
 CONTRACT["0.5.0"] = CONTRACT["0.4.0"] = CONTRACT["0.3.0"] = CONTRACT["0.2.0"]
-CONTRACT["0.9.0"] = CONTRACT["0.8.0"] = CONTRACT["0.7.0"] = CONTRACT["0.6.0"] = [
+CONTRACT["0.10.0"] = CONTRACT["0.9.0"] = CONTRACT["0.8.0"] = CONTRACT["0.7.0"] = CONTRACT["0.6.0"] = [
     "tests/repositories/test_keyed_repositories.py",
     "tests/features/kv/test_versions_and_expiry.py",
     "tests/features/messaging/test_deliveries.py",
