@@ -77,3 +77,35 @@ def test_citext_variant_ignores_case(mesh_storage, mesh_storage_url):
     adapters.add(model(address="ab"))
     assert adapters.count(model.address.in_(["AB"])) == 1
     assert [adapter.address for adapter in adapters.get_many(["AB"]).values()] == ["ab"]
+
+
+@pytest.mark.parametrize("is_loaded", [True, False], ids=["loaded", "added"])
+@pytest.mark.parametrize(
+    ("variant", "key"),
+    [(pg.UUID(), uuid4()), (pg.UUID(), str(uuid4())), (Prefixed(), "a")],
+    ids=["uuid", "uuid as text", "decorator"],
+)
+def test_update_keeps_an_in_place_change_of_the_session(storage, url, variant, key, is_loaded):
+    class Base(DeclarativeBase):
+        pass
+
+    class Device(Base):
+        __tablename__ = f"devices_{uuid4().hex}"
+        id = mapped_column(sa.String(36).with_variant(variant, "postgresql"), primary_key=True)
+        name = mapped_column(sa.Text)
+        config = mapped_column(pg.JSONB)
+
+    Base.metadata.create_all(engine_of(url))
+    with storage.begin() as uow:
+        uow.session.add(held := Device(id=key, config={}))
+        uow.session.flush()
+        if is_loaded:
+            uow.session.expunge(held)
+            held = uow.session.get(Device, key)
+        held.config["port"] = 1
+        device = uow.repository(Device).get(key)
+        assert device.config == {"port": 1}
+        device.name = "new"
+        uow.repository(Device).update(device)
+    device = storage.repository(Device).get(key)
+    assert (device.name, device.config) == ("new", {"port": 1})

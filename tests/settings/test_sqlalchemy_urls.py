@@ -70,7 +70,7 @@ def test_password_survives_the_conversion(password):
         (f"{CANARY}@{SERVER}/db?sslmode=verify-full&ssl=disable", "ssl and sslmode differ"),
         (f"{CANARY}@{SERVER}/db?ssl=require&ssl=disable", "sslmode"),
         (f"{CANARY}@{SERVER}/db?command_timeout=5", "command_timeout"),
-        (f"{CANARY}@{SERVER}/db?unix_sock=/no/such", "unix_sock"),
+        (f"{CANARY}@{SERVER}/db?unix_sock=/no/such", "unix_sock; use host"),
         (f"{CANARY}@{SERVER}/db?ssl_context=true", "ssl_context; use sslmode"),
         (f"a@{CANARY}@{SERVER}/db", "percent-encode"),
         (f"a@127.0.0.1/{CANARY}@{SERVER}/db", "percent-encode"),

@@ -1,0 +1,48 @@
+"""A command reads its settings once, and says if they name no database."""
+
+import os
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from mesh_storage import MeshStorage
+from mesh_storage.cli import Exit
+from tests.support.platforms import needs_posix
+
+pytestmark = needs_posix("pipes and the bundled server")
+
+
+@pytest.fixture(autouse=True)
+def _clean_environment(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("MESH_STORAGE_URL", raising=False)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    "command", ["upgrade", "schema", "health", "maintain", "verify-log", "repair", "nodes list", "config set a 1"]
+)
+def test_command_reads_an_env_pipe_only_once(call, mesh_storage_url, tmp_path, command):
+    reading, writing = os.pipe()
+    os.write(writing, f"MESH_STORAGE_URL={mesh_storage_url}\n".encode())
+    os.close(writing)
+    (tmp_path / ".env").symlink_to(f"/dev/fd/{reading}")
+    with patch.object(Path, "read_bytes", autospec=True, side_effect=Path.read_bytes) as read_bytes:
+        status, _, error = call(*command.split())
+    os.close(reading)
+    assert (status, error) == (Exit.OK, "")
+    assert [read.args[0].name for read in read_bytes.call_args_list].count(".env") == 1
+
+
+def test_backup_and_maintain_say_that_no_url_is_set(call, monkeypatch):
+    with MeshStorage.open("embedded:"):
+        for command in (["backup", "nightly"], ["maintain"]):
+            status, fields, error = call(*command, "--json")
+            assert status == Exit.OK
+            assert "error" not in fields
+            assert "no URL is set" in error
+            assert "MESH_STORAGE_URL" in error
+        assert call("maintain", "--url=embedded:")[2] == ""
+        monkeypatch.setenv("MESH_STORAGE_URL", "embedded:")
+        assert call("backup", "weekly")[2] == ""
