@@ -51,8 +51,8 @@ def test_update_of_a_constructed_mesh_or_route_warns(storage, node, caplog):
     mesh = storage.meshes.add(Mesh(name="office"))
     peer = storage.nodes.add(Node(name="gw-2", ip_address="10.0.0.2"))
     route = storage.routes.add(Route(source_node_id=node.id, target_node_id=peer.id))
-    storage.meshes.update(Mesh(id=mesh.id, name="lab"))
-    storage.routes.update(Route(id=route.id, source_node_id=node.id, target_node_id=peer.id))
+    for entity in (Mesh(id=mesh.id, name="lab"), Route(id=route.id, source_node_id=node.id, target_node_id=peer.id)):
+        storage.repository(type(entity)).update(entity)
     of_mesh, of_route = list_reset(caplog)
     assert of_mesh == ["allow_join", "description", "public_key", "status"]
     assert "status" in of_route
