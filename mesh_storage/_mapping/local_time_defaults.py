@@ -1,4 +1,4 @@
-"""Warn of `default=datetime.now` on a column with a time zone. Sessions run in UTC, so it is stored hours off."""
+"""Warn of `default=datetime.now` on a column with a time zone. Connections use UTC, so it is stored hours off."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from mesh_storage._adapters.sqlalchemy import dialect
 
 logger = logging.getLogger("mesh_storage")
 
-_checked = WeakSet[object]()
-"""The mappers that were checked, and the columns that were reported. Several mappers may share a column."""
+_checked_mappers = WeakSet[Mapper[Any]]()
+_reported_columns = WeakSet[sa.Column[Any]]()
+"""Several mappers may share a column, which must be reported only once."""
 
 
 def check_flushed_defaults(session: Session) -> None:
@@ -30,12 +31,12 @@ def check_flushed_defaults(session: Session) -> None:
 
 def check_defaults(mapper: Mapper[Any]) -> None:
     """Log a warning for each column of a model that has such a default, unless the local time is UTC."""
-    if not (time.timezone or time.daylight) or mapper in _checked:
+    if not (time.timezone or time.daylight) or mapper in _checked_mappers:
         return
-    _checked.add(mapper)
+    _checked_mappers.add(mapper)
     for name, column in mapper.columns.items():
-        if isinstance(column, sa.Column) and _defaults_to_local_time(column) and column not in _checked:
-            _checked.add(column)
+        if isinstance(column, sa.Column) and _defaults_to_local_time(column) and column not in _reported_columns:
+            _reported_columns.add(column)
             logger.warning(
                 "the default of %s.%s is a local time without a time zone, which is stored as if it were UTC; "
                 "use func.now() or lambda: datetime.now(UTC)",
@@ -46,7 +47,10 @@ def check_defaults(mapper: Mapper[Any]) -> None:
 
 
 def _defaults_to_local_time(column: sa.Column[Any]) -> bool:
-    """A `TypeDecorator` does not count, because it may add the time zone."""
+    """Return whether a column with a time zone has a default that returns a naive local time.
+
+    A `TypeDecorator` does not count, because it may add the time zone.
+    """
     defaults: list[Any] = [default for default in (column.default, column.onupdate) if default and default.is_callable]
     if not any(inspect.unwrap(default.arg) in (datetime.now, datetime.today) for default in defaults):
         return False
