@@ -189,6 +189,13 @@ def test_downgrade_reports_data_loss_before_changing_anything(mesh_storage_url: 
     assert contents(mesh_storage_url) == before
 
 
+def test_downgrade_reports_the_data_of_the_current_revision(storage, mesh_storage_url):
+    storage.nodes.add(NodeFactory.build(labels={"site": "ams"}))
+    schema.downgrade("0033", mesh_storage_url)  # This revision added the labels.
+    with pytest.raises(ConflictError, match=r"label sets of nodes \(1\)"):
+        schema.downgrade("0032", mesh_storage_url)
+
+
 def test_downgrade_keeps_a_join_key_of_a_mesh_without_a_public_key(storage, mesh_storage_url):
     mesh = storage.meshes.add(Mesh(name="office", allow_join=True))
     storage.meshes.set_join_key(mesh.id, "correct horse")

@@ -47,12 +47,19 @@ def describe_as_tracker(error):
         (f"{SERVER}/db?ssl=verify-full", {"host": "127.0.0.1", "port": "1", "sslmode": "verify-full"}),
         (f"{SERVER}/db?ssl=true", {"host": "127.0.0.1", "port": "1", "sslmode": "require"}),
         ("/db?ssl=require&sslmode=require&prepared_statement_cache_size=0", {"sslmode": "require"}),
+        ("/db?statement_cache_size=0&async_fallback=true", {}),
         ("/db?host=127.0.0.1:1&host=127.0.0.2:2", {"host": "127.0.0.1,127.0.0.2", "port": "1,2"}),
         ("/db?host=/no/such&options=-c+search_path%3Dmesh", {"host": "/no/such", "options": "-c search_path=mesh"}),
     ],
 )
 def test_url_is_read_as_sqlalchemy_reads_it(form, driver, rest, expected):
     assert read_parameters(form(f"postgresql+{driver}://app@{rest}")) == {"user": "app", "dbname": "db", **expected}
+
+
+def test_only_a_string_for_psycopg_is_read_by_libpq():
+    rest = "://app@/db?host=127.0.0.1:1&host=127.0.0.2:2"
+    assert read_parameters(f"postgresql+psycopg{rest}")["host"] == "127.0.0.2:2"
+    assert read_parameters(f"postgresql+psycopg2{rest}")["host"] == "127.0.0.1,127.0.0.2"
 
 
 @settings(max_examples=50, derandomize=True, deadline=None)
