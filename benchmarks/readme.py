@@ -29,11 +29,11 @@ _SECTION = re.compile(rf"(?<={re.escape(_MARKER)}).*?(?=<!-- end -->)", re.DOTAL
 _LINE_LENGTH = 120
 
 
-def _format_planned_size(fleets: Sequence[Result], series: str) -> str:
+def _find_capacity(fleets: Sequence[Result], series: str) -> Result:
     held = find_largest_held(group_by_series(fleets).get(series, []))
     if held is None:
         raise MissingResultError(series)
-    return f"{held.plan.nodes * UTILIZATION:,.0f}"
+    return held
 
 
 def _format_figures(report: Report) -> str:
@@ -69,11 +69,13 @@ def _format_figures(report: Report) -> str:
 
 
 def _format_conditions(report: Report, fleets: Sequence[Result]) -> str:
-    sockets = _format_planned_size(fleets, "mesh_storage, WebSocket + tokens + metrics")
-    polls = _format_planned_size(fleets, "mesh_storage, HTTP + tokens + metrics")
+    sockets = _find_capacity(fleets, "mesh_storage, WebSocket + tokens + metrics")
+    polls = _find_capacity(fleets, "mesh_storage, HTTP + tokens + metrics")
+    version = " and ".join(dict.fromkeys([sockets.version, polls.version]))
     return (
-        f"Plan for **{sockets} nodes per process** over WebSockets, or {polls} over HTTP. That is {UTILIZATION:.0%} of "
-        f"what a FastAPI process held with tokens and metrics, while each node sent a heartbeat every "
+        f"Plan for **{sockets.plan.nodes * UTILIZATION:,.0f} nodes per process** over WebSockets, or "
+        f"{polls.plan.nodes * UTILIZATION:,.0f} over HTTP. That is {UTILIZATION:.0%} of "
+        f"what a FastAPI process held on {version} with tokens and metrics, while each node sent a heartbeat every "
         f"{HEARTBEAT_EVERY_S} s and got a command every {COMMAND_EVERY_S} s. In all measurements, the client and "
         f"PostgreSQL shared {report.machine['CPUs']} cores. The speed of that machine varies by a factor of two "
         "between days, so measure your own."
