@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import psycopg
 import pytest
 from alembic import command
 
@@ -376,3 +377,18 @@ def test_restore_succeeds_after_downgrade_to_base(server: Server, saved: Saved, 
             backup.restore(server, saved.path)
     backup.restore(server, saved.path, overwrite=not adopted)
     assert (definition(server), contents(server)) == (before, saved.contents)
+
+
+def test_function_that_only_another_function_calls_must_be_created_after_a_restore(server, bare, tmp_path):
+    helper = "CREATE FUNCTION first_number() RETURNS int LANGUAGE sql AS 'SELECT 1'"
+    run(
+        server,
+        helper,
+        "CREATE FUNCTION next_number() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN first_number(); END'",
+        "CREATE TABLE numbered (number int DEFAULT next_number())",
+    )
+    backup.backup(server, tmp_path / "backup", tables=["numbered"])
+    backup.restore(bare, tmp_path / "backup")
+    with pytest.raises(psycopg.errors.UndefinedFunction):
+        run(bare, "INSERT INTO numbered DEFAULT VALUES")
+    run(bare, helper, "INSERT INTO numbered DEFAULT VALUES")

@@ -64,6 +64,14 @@ def locks(run, raw, **_):
         raw.execute("SELECT FROM nodes FOR UPDATE NOWAIT")
 
 
+@checks("`expire_on_commit`")
+def reads_again(run, uow, node, raw, **_):
+    held = uow.session.get(Node, node.id)
+    uow.commit()
+    raw.execute("UPDATE nodes SET port = 22")
+    assert (held.port, run().port) == (8443, 22)
+
+
 @checks("`execute`")
 def executes(run, node, **_):
     assert run(statement=text("SELECT node_id FROM nodes")).all() == [(node.id,)]

@@ -12,8 +12,9 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
 from mesh_storage import MeshStorage, Message, schema
-from tests.docs.conftest import DOCS
+from tests.docs.conftest import DOCS, run
 from tests.support.schema_helpers import Connection
+from tools.archives import RELEASES, extract_commit
 
 
 def run_check(connection: Connection, heading: str) -> list[tuple[object, ...]]:
@@ -22,7 +23,8 @@ def run_check(connection: Connection, heading: str) -> list[tuple[object, ...]]:
 
 
 def find_statement(heading, number):
-    section = (DOCS / "upgrading.md").read_text().split(f"### {heading}\n")[1]
+    pages = (DOCS / "upgrading.md").read_text() + (DOCS / "errors.md").read_text()
+    section = pages.split(f"### {heading}\n")[1]
     return section.split("```text\n")[number].partition("```")[0]
 
 
@@ -129,3 +131,43 @@ def test_resent_copy_belongs_to_the_selected_tenant(tmp_path):
     command = [sys.executable, "-c", setup + RESEND_FOR_EACH_TENANT, resend]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.stdout.splitlines()[-2:] == ["red [b'red']", "blue [b'blue']"], result.stderr
+
+
+SHARE_A_DEFAULT = """
+import sys
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.orm import DeclarativeBase, mapped_column
+
+from mesh_storage import MeshStorage
+
+class Base(DeclarativeBase):
+    pass
+
+class Site(Base):
+    __tablename__ = "sites"
+    id = mapped_column(sa.Integer, primary_key=True)
+    data = mapped_column(JSONB, default={"admins": []})
+    tags = mapped_column(ARRAY(sa.Text), default=[])
+
+with MeshStorage.open() as storage:
+    with storage.begin() as uow:
+        Base.metadata.create_all(uow.session.connection())
+    for name in ("ada", "bob", "eve"):
+        with storage.begin(track_changes=True) as uow:
+            site = uow.repository(Site).add(Site())
+            site.data["admins"].append(name)
+            site.tags.append(name)
+"""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("version", "expected"), [("0.10.0", [("ada", [1, 2, 3]), ("bob", [2, 3])]), (None, [])])
+def test_default_check_lists_the_values_that_reached_later_rows(mesh_storage_url, raw, tmp_path, version, expected):
+    if version:
+        extract_commit(RELEASES[version][0], tmp_path)  # The program imports the package in its directory.
+    assert run("python", "-c", SHARE_A_DEFAULT, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url) == (0, "")
+    query = find_statement("Rows that hold another row's data", 1)
+    for statement in (query, query.replace("to_jsonb(data)", "jsonb_build_object('list', tags)")):
+        assert sorted(row[1:] for row in raw.execute(statement)) == expected

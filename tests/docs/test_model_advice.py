@@ -1,0 +1,215 @@
+"""Each limit that the manual states for models exists, and its advice avoids it."""
+
+import re
+from decimal import Decimal
+from enum import Enum
+from uuid import UUID, uuid4
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.orderinglist import ordering_list
+from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
+
+from mesh_storage import ConflictError, InvalidInputError, Mesh, Node, Route
+from tests.docs.conftest import run
+from tests.docs.test_documents import BLOCKS
+
+
+@pytest.fixture
+def define(storage):
+    """Return a function that defines a model with these attributes, and creates its table."""
+
+    class Base(DeclarativeBase):
+        pass
+
+    def define_model(table, /, **attributes):
+        key = mapped_column(sa.Integer, primary_key=True)
+        model = type(table.title(), (Base,), {"__tablename__": table, "id": key, **attributes})
+        with storage.begin() as uow:
+            model.__table__.create(uow.session.connection())
+        return model
+
+    return define_model
+
+
+@pytest.fixture
+def accounts(storage, define):
+    model = define("accounts", balance=mapped_column(sa.Integer))
+    storage.repository(model).add(model(id=1, balance=100))
+    return model
+
+
+def test_example_model_detects_a_concurrent_change(storage):
+    example = next(block.text for block in BLOCKS if block.document == "application-models.md")
+    names = {"shared": storage, "__name__": __name__}
+    exec(example.replace('MeshStorage.open("memory:")', "shared"), names)  # noqa: S102
+    hosts = names["hosts"]
+    first, second = hosts.first(), hosts.first()
+    first.room, second.room = "lab", "hall"
+    hosts.update(first)
+    with pytest.raises(ConflictError):
+        hosts.update(second)
+
+
+def test_later_writer_wins_without_a_version_column(storage, accounts):
+    repository = storage.repository(accounts)
+    for account in [repository.get(1), repository.get(1)]:
+        account.balance -= 10
+        repository.update(account)
+    assert repository.get(1).balance == 90
+
+
+def test_for_update_keeps_another_writer_from_reading(storage, accounts):
+    with storage.begin() as first, storage.begin() as second:
+        first.repository(accounts).get(1, for_update=True)
+        assert second.repository(accounts).first(for_update="skip_locked") is None
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_only_a_repository_or_populate_existing_reads_a_held_object_again(storage, accounts, raw, track_changes):
+    locked = sa.select(accounts).with_for_update()
+    with storage.unit_of_work(track_changes=track_changes) as uow:
+        held = uow.session.get(accounts, 1)
+        uow.commit()
+        raw.execute("UPDATE accounts SET balance = 150")
+        assert uow.session.scalar(locked).balance == held.balance == 100
+        assert uow.session.scalar(locked.execution_options(populate_existing=True)).balance == 150
+        uow.commit()
+        raw.execute("UPDATE accounts SET balance = 200")
+        assert uow.repository(accounts).get(1).balance == 200
+
+
+class Color(Enum):
+    RED = "red"
+
+
+@pytest.mark.parametrize(
+    ("kind", "unconverted", "converted"),
+    [
+        (sa.Enum(Color), "RED", Color.RED),
+        (sa.Uuid(), str(UUID(int=1)), UUID(int=1)),
+        (sa.Numeric(4, 1), 0.1, Decimal("0.1")),
+    ],
+)
+def test_written_object_equals_its_row_only_with_the_columns_own_type(storage, define, kind, unconverted, converted):
+    model = define("samples", value=mapped_column(kind))
+    samples = storage.repository(model)
+    for value in (unconverted, converted):
+        sample = samples.add(model(value=value))
+        assert sample.value is value
+        assert samples.get(sample.id).value == converted
+
+
+def test_update_needs_a_text_key_whose_default_is_a_string(storage, define):
+    def add_and_update(table, default):
+        model = define(
+            table, id=mapped_column(sa.Text, primary_key=True, default=default), size=mapped_column(sa.Integer)
+        )
+        sample = storage.repository(model).add(model())
+        sample.size = 1
+        return storage.repository(model).update(sample)
+
+    with pytest.raises(InvalidInputError):
+        add_and_update("unconverted", uuid4)
+    assert add_and_update("converted", lambda: str(uuid4())).size == 1
+
+
+@pytest.mark.parametrize("is_fetched", [False, True])
+def test_value_of_a_trigger_needs_fetched_value(storage, define, raw, is_fetched):
+    options = {"server_default": sa.FetchedValue(), "server_onupdate": sa.FetchedValue()} if is_fetched else {}
+    model = define("samples", size=mapped_column(sa.Integer), twice=mapped_column(sa.Integer, **options))
+    raw.execute(
+        "CREATE FUNCTION twice() RETURNS trigger AS 'BEGIN NEW.twice = 2 * NEW.size; RETURN NEW; END' LANGUAGE plpgsql"
+    )
+    raw.execute("CREATE TRIGGER twice BEFORE INSERT OR UPDATE ON samples FOR EACH ROW EXECUTE FUNCTION twice()")
+    sa.event.listen(model, "before_insert", lambda *_: None)  # The fast path returns every column of a new row.
+    samples = storage.repository(model)
+    sample = samples.add(model(size=1))
+    assert (sample.twice == 2) == is_fetched
+    sample.size = 2
+    assert (samples.update(sample).twice == 4) == is_fetched
+
+
+@pytest.fixture
+def playlist(storage, define):
+    model = define("playlists")
+    song = define("songs", playlist_id=mapped_column(sa.ForeignKey("playlists.id")), position=mapped_column(sa.Integer))
+    model.songs = relationship(song, order_by=song.position, collection_class=ordering_list("position"))
+    model.query = relationship(song, lazy="dynamic", viewonly=True)
+    storage.repository(model).add(model(id=1, songs=[song(id=1), song(id=2)]))
+    return model, song
+
+
+@pytest.mark.parametrize(("remedy", "expected"), [(None, [1, 2]), ("update each", [2, 1]), ("tracking", [2, 1])])
+def test_positions_of_an_ordering_list_need_their_own_updates(storage, playlist, remedy, expected):
+    model, song = playlist
+    with storage.begin(track_changes=remedy == "tracking") as uow:
+        found = uow.repository(model).get(1, load=[model.songs])
+        found.songs.insert(0, found.songs.pop())
+        uow.repository(model).update(found)
+        for child in found.songs if remedy == "update each" else ():
+            uow.repository(song).update(child)
+    assert [child.id for child in storage.repository(song).list(order_by=song.position)] == expected
+
+
+@pytest.mark.filterwarnings("ignore:.*detached")
+def test_dynamic_relationship_of_a_detached_object_counts_no_rows(storage, playlist):
+    model, song = playlist
+    assert storage.repository(model).get(1).query.count() == 0
+    assert storage.repository(song).count(song.playlist_id == 1) == 2
+
+
+RELATE_A_DEVICE = """
+class Ticket(Base):
+    __tablename__ = "tickets"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    device_id: Mapped[str] = mapped_column(ForeignKey(Node.id))
+    device = relationship({target})
+
+with storage.begin() as uow:
+    Base.metadata.create_all(uow.session.connection())
+assert storage.repository(Ticket).add(Ticket(device=laptop)).device_id == laptop.id
+"""
+
+
+@pytest.mark.heavy  # A subclass of Node would stay registered, so it needs its own process.
+@pytest.mark.parametrize("target", ["Node", "Device"])
+def test_relationship_must_name_the_subclass(tmp_path, target):
+    page = "".join(
+        block.text for block in BLOCKS if block.document == "application-models.md" and block.language == "python"
+    )
+    status, said = run("python", "-c", page + RELATE_A_DEVICE.format(target=target), cwd=tmp_path)
+    assert (status == 0) == (target == "Device"), said
+    assert bool(re.search(r"Error: .*Device", said)) == (target == "Node")
+
+
+def test_update_stores_the_default_of_a_library_column_for_none(storage):
+    node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", port=22))
+    node.port = None
+    storage.nodes.update(node)
+    assert storage.nodes.get(node.id).port == 8443
+
+
+def test_put_and_update_many_keep_the_columns_that_update_would_reset(storage):
+    node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", port=22))
+    storage.nodes.put(Node(id=node.id, name="gw-1", ip_address="10.0.0.2"), by=[Node.id])
+    storage.nodes.update_many(Node.id == node.id, values={"description": "roof"})
+    assert storage.nodes.get(node.id).port == 22
+
+
+@pytest.mark.parametrize("model", [Mesh, Node, Route])
+def test_library_model_has_a_version_column(model):
+    assert sa.inspect(model).version_id_col is not None
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_session_needs_tracking_for_an_in_place_change_of_an_array(storage, define, track_changes):
+    model = define("samples", changed=mapped_column(sa.ARRAY(sa.Text)), assigned=mapped_column(sa.ARRAY(sa.Text)))
+    storage.repository(model).add(model(id=1, changed=[], assigned=[]))
+    with storage.begin(track_changes=track_changes) as uow:
+        sample = uow.session.get(model, 1)
+        sample.changed.append("a")
+        sample.assigned = ["a"]
+    sample = storage.repository(model).get(1)
+    assert (sample.changed, sample.assigned) == (["a"] if track_changes else [], ["a"])
