@@ -79,19 +79,20 @@ def test_citext_variant_ignores_case(mesh_storage, mesh_storage_url):
     assert [adapter.address for adapter in adapters.get_many(["AB"]).values()] == ["ab"]
 
 
+@pytest.mark.parametrize("declared", [sa.String, sa.CHAR])
 @pytest.mark.parametrize("is_loaded", [True, False], ids=["loaded", "added"])
 @pytest.mark.parametrize(
     ("variant", "key"),
-    [(pg.UUID(), uuid4()), (pg.UUID(), str(uuid4())), (Prefixed(), "a")],
-    ids=["uuid", "uuid as text", "decorator"],
+    [(pg.UUID(), uuid4()), (pg.UUID(), str(uuid4())), (pg.UUID(), uuid4().hex), (Prefixed(), "a")],
+    ids=["uuid", "uuid as text", "uuid as hex", "decorator"],
 )
-def test_update_keeps_an_in_place_change_of_the_session(storage, url, variant, key, is_loaded):
+def test_update_keeps_an_in_place_change_of_the_session(storage, url, declared, variant, key, is_loaded):
     class Base(DeclarativeBase):
         pass
 
     class Device(Base):
         __tablename__ = f"devices_{uuid4().hex}"
-        id = mapped_column(sa.String(36).with_variant(variant, "postgresql"), primary_key=True)
+        id = mapped_column(declared(36).with_variant(variant, "postgresql"), primary_key=True)
         name = mapped_column(sa.Text)
         config = mapped_column(pg.JSONB)
 
