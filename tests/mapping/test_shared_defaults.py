@@ -15,7 +15,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
-from sqlalchemy.ext.mutable import MutableDict, MutableList
+from sqlalchemy.ext.mutable import Mutable, MutableDict, MutableList
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 from tests.schema.alembic_environment import engine_of
@@ -232,6 +232,39 @@ def test_tracked_change_of_a_default_is_stored_in_its_own_row(storage, define_si
         with storage.begin(track_changes=True) as uow:
             edit(uow.repository(model).add(model()).data, name)
     assert read_data(storage, model) == expected
+
+
+class TrackedOptions(Mutable, BaseModel):
+    port: int = 0
+    tags: list[str] = []
+
+    @classmethod
+    def coerce(cls, _key, value):
+        return value
+
+    def __setattr__(self, name, value):
+        super().__setattr__(name, value)
+        self.changed()
+
+
+def tracked_options():
+    return TrackedOptions.as_mutable(decorate(JSONB, TrackedOptions.model_dump, TrackedOptions.model_validate))
+
+
+def test_constant_of_a_mutable_model_is_copied_and_reports_its_changes(storage, define_site):
+    model = define_site(tracked_options(), default=TrackedOptions())
+    for port in (1, 2):
+        with storage.begin() as uow:
+            uow.session.add(site := model())
+            uow.session.flush()
+            site.data.tags.append(str(port))
+            site.data.port = port
+    assert [(data.port, data.tags) for data in read_data(storage, model)] == [(1, ["1"]), (2, ["2"])]
+
+
+def test_mutable_model_from_a_function_keeps_its_identity(add_default):
+    created = TrackedOptions()
+    assert add_default(tracked_options(), lambda: created)[0] is created
 
 
 @pytest.mark.parametrize("way", WAYS[:3])
