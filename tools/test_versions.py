@@ -41,6 +41,7 @@ TESTS = (
     "tests/mapping/test_session_fallback.py",
     "tests/mapping/test_session_cost.py",
     "tests/mapping/test_session_equivalence.py",
+    "tests/mapping/test_shared_defaults.py",
     "tests/postgres/test_large_values.py",
     "tests/postgres/test_deadline_connection.py",
     "tests/schema/test_app_alembic_environment.py",

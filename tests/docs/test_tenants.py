@@ -65,12 +65,13 @@ TESTS = """
 import psycopg
 from alembic import command
 from alembic.config import Config
+from sqlalchemy import make_url
 
 from app import Quota, QuotaWithoutDefault, tenant
 from mesh_storage import AlreadyExistsError, MeshStorage, Node, schema
 
 pytest_plugins = ["mesh_storage.testing"]
-
+{constant}
 {fixture}
 
 @pytest.fixture(scope="session")
@@ -117,12 +118,13 @@ def test_listener_isolates_tenants_in_a_project_with_alembic_and_fixtures(tmp_pa
         default=re.search(r"`(default=.*?)`", PAGE)[1],
         listener=re.search(r"@event\.listens_for.*\ndef .*\n(?:    .*\n)+", PAGE)[0],
     )
+    constant = re.search(r"^AS_SERVICE = .*", PAGE, re.MULTILINE)[0]
     fixture = section("tenants.md", "Test the isolation").split("```")[1].removeprefix("python continued")
     assert run("alembic", "init", "migrations", cwd=tmp_path)[0] == 0
     (tmp_path / "app.py").write_text(application)
     (tmp_path / "migrations/env.py").write_text(ENVIRONMENT)
     (tmp_path / "migrations/versions/tenants.py").write_text(REVISION)
-    (tmp_path / "test_project.py").write_text(TESTS.format(fixture=fixture))
+    (tmp_path / "test_project.py").write_text(TESTS.format(constant=constant, fixture=fixture))
 
     status, said = run("alembic", "upgrade", "head", cwd=tmp_path, MESH_STORAGE_URL="memory:")
     assert status == 0, said

@@ -148,7 +148,7 @@ class Base(DeclarativeBase):
 class Site(Base):
     __tablename__ = "sites"
     id = mapped_column(sa.Integer, primary_key=True)
-    data = mapped_column(JSONB, default={"admins": []})
+    data = mapped_column(JSONB, default={})
     tags = mapped_column(ARRAY(sa.Text), default=[])
 
 with MeshStorage.open() as storage:
@@ -157,7 +157,7 @@ with MeshStorage.open() as storage:
     for name in ("ada", "bob", "eve"):
         with storage.begin(track_changes=True) as uow:
             site = uow.repository(Site).add(Site())
-            site.data["admins"].append(name)
+            site.data[name] = {"ada": 1, "bob": 2, "eve": 3}[name]
             site.tags.append(name)
 """
 
@@ -169,5 +169,7 @@ def test_default_check_lists_the_values_that_reached_later_rows(mesh_storage_url
         extract_commit(RELEASES[version][0], tmp_path)  # The program imports the package in its directory.
     assert run("python", "-c", SHARE_A_DEFAULT, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url) == (0, "")
     query = find_statement("Rows that hold another row's data", 1)
-    for statement in (query, query.replace("to_jsonb(data)", "jsonb_build_object('list', tags)")):
-        assert sorted(row[1:] for row in raw.execute(statement)) == expected
+    raw.execute("INSERT INTO sites (data) VALUES ('null'), ('[]'), (NULL)")
+    for column in ("data", "tags"):
+        found = raw.execute(query.replace("data", column))
+        assert sorted((item, ids) for item, ids in found if isinstance(item, str)) == expected
