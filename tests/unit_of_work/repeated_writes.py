@@ -1,0 +1,113 @@
+"""Compare a write that is rolled back and repeated with a single attempt."""
+
+from contextlib import contextmanager, suppress
+from itertools import product
+
+from sqlalchemy import inspect, select
+
+from mesh_storage import MeshStorageError
+
+ROLLBACKS = ["block", "rollback", "savepoint", "begin_nested"]
+_KEYED = ["constructed with its key", "inspected", "read"]
+_CALLS = [
+    *product(["add", "add_many"], ["new"]),
+    *product(["put", "put_many"], ["new", "constructed", *_KEYED]),
+    *product(["update"], _KEYED),
+]
+CASES = [*product(_CALLS, ["unset", "None", "new"], ROLLBACKS, [False, True], [False, True])]
+"""Each case has a call, the object's values, a way to roll back, `track_changes`, and whether another client writes."""
+
+
+class RolledBackError(Exception):
+    pass
+
+
+def repeat(storage, write, rollback, *, track_changes, meanwhile=lambda: None):
+    """Roll back two attempts of `write`, or none if `rollback` is None. Commit one, and return its error's class."""
+
+    @contextmanager
+    def rolled_back(uow):
+        if rollback == "rollback":
+            yield
+            uow.rollback()
+            return
+        with suppress(RolledBackError), (uow.savepoint if rollback == "savepoint" else uow.session.begin_nested)():
+            yield
+            raise RolledBackError
+
+    for _ in range(2 if rollback == "block" else 0):
+        with suppress(RolledBackError), storage.begin(track_changes=track_changes) as uow:
+            write(uow)
+            raise RolledBackError
+    try:
+        with storage.begin(track_changes=track_changes) as uow:
+            for _ in range(0 if rollback in (None, "block") else 2):
+                with rolled_back(uow):
+                    write(uow)
+            meanwhile()
+            write(uow)
+    except MeshStorageError as error:
+        return type(error)
+    return None
+
+
+class ModelWrites:
+    """The writes of one model. `columns` maps each optional attribute to a stored, a new and another client's value."""
+
+    def __init__(self, storage, model, columns, *, key, required=None, by=None):
+        self._storage = storage
+        self._repository = storage.repository(model)
+        self._model = model
+        self._columns = columns
+        self._key = key
+        self._required = required or {}
+        self._by = {"by": by} if by else {}
+
+    def find_differences(self, cases):
+        differences = []
+        for call, values, rollback, *options in cases:
+            first = self._store(*call, values, None, *options)
+            repeated = self._store(*call, values, rollback, *options)
+            if first != repeated:
+                differences.append(f"{call}, {values}, {rollback}, {options}: {first} != {repeated}")
+        return differences
+
+    def _store(self, method, origin, values, rollback, track_changes, has_other_client):
+        entity = self._prepare(
+            origin, {"unset": {}, "None": dict.fromkeys(self._columns), "new": self._pick(1)}[values]
+        )
+
+        def write(uow):
+            options = self._by if method.startswith("put") else {}
+            getattr(uow.repository(self._model), method)([entity] if method.endswith("many") else entity, **options)
+
+        def write_as_other_client():
+            if has_other_client and method.startswith("put"):
+                self._repository.put(self._construct(self._pick(2)), **self._by)
+
+        error = repeat(self._storage, write, rollback, track_changes=track_changes, meanwhile=write_as_other_client)
+        with self._storage.begin() as uow:
+            return error, uow.session.execute(select(*(getattr(self._model, name) for name in self._columns))).all()
+
+    def _prepare(self, origin, values):
+        self._repository.delete_many(*(getattr(self._model, name) == value for name, value in self._key.items()))
+        if origin == "new":
+            return self._construct(values)
+        key = self._repository.add(self._construct(self._pick(0))).id
+        if origin == "constructed":
+            return self._construct(values)
+        if origin == "read":
+            entity = self._repository.get(key)
+            for name, value in values.items():
+                setattr(entity, name, value)
+            return entity
+        entity = self._construct(values | {"id": key})
+        if origin == "inspected":  # This gives a library object its instance state.
+            inspect(entity)
+        return entity
+
+    def _construct(self, values):
+        return self._model(**self._key | self._required | values)
+
+    def _pick(self, index):
+        return {name: choices[index] for name, choices in self._columns.items()}

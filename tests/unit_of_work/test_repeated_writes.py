@@ -1,0 +1,181 @@
+"""A write that is rolled back and repeated stores what a first attempt stores."""
+
+import random
+import subprocess
+import sys
+
+import pytest
+from sqlalchemy import JSON, Integer, Text, TypeDecorator, event, inspect, select
+from sqlalchemy.orm import DeclarativeBase, mapped_column
+
+from mesh_storage import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
+from tests.support.both_apis import without_pooler
+from tests.support.helpers import message, node
+from tests.support.processes import ROOT
+from tests.unit_of_work.repeated_writes import CASES, ROLLBACKS, ModelWrites, repeat
+
+TEXTS = ("old", "new", "other")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Upper(TypeDecorator):
+    impl = Text
+    cache_ok = True
+
+    def process_bind_param(self, value, _dialect):
+        return value and value.upper()
+
+
+class SiteColumns:
+    id = mapped_column(Integer, primary_key=True)
+    name = mapped_column(Text, unique=True)
+    plain = mapped_column(Text)
+    defaulted = mapped_column(Text, default="python")
+    served = mapped_column(Text, server_default="server")
+    document = mapped_column(JSON)
+    decorated = mapped_column(Upper)
+
+
+class Site(SiteColumns, Base):
+    __tablename__ = "sites"
+
+
+class AuditedSite(SiteColumns, Base):
+    __tablename__ = "audited_sites"
+
+
+for listener in ("before_insert", "before_update"):  # Its writes then use a Session.
+    event.listen(AuditedSite, listener, lambda *_: None)
+
+
+def writes_of(storage, model):
+    if model is Mesh:
+        columns = {"description": TEXTS, "public_key": TEXTS, "allow_join": (True, False, True)}
+        return ModelWrites(storage, Mesh, columns, key={"name": "a"}, by=[Mesh.name])
+    if model is Node:
+        columns = dict.fromkeys(("region_id", "public_key", "platform"), TEXTS)
+        columns |= {"port": (1, 2, 3), "labels": [{"site": value} for value in TEXTS]}
+        return ModelWrites(storage, Node, columns, key={"name": "a"}, required={"ip_address": "::1"})
+    if model is Route:
+        source, target = storage.nodes.add_many([node("a"), node("b")])
+        ends = {"source_node_id": source.id, "target_node_id": target.id}
+        columns = {"cost": (1, 2, 3), "bidirectional": (True, False, True)}
+        return ModelWrites(storage, Route, columns, key={"id": f"route_01J{1:023}"}, required=ends)
+    with storage.begin() as uow:
+        Base.metadata.create_all(uow.session.connection())
+    columns = dict.fromkeys(("plain", "defaulted", "served", "document", "decorated"), TEXTS)
+    return ModelWrites(storage, model, columns, key={"name": "a"}, by=[model.name])
+
+
+@pytest.mark.parametrize("model", [Mesh, Node, Route, Site, AuditedSite])
+@pytest.mark.parametrize("count", [60, pytest.param(len(CASES), marks=pytest.mark.heavy)])
+def test_repeated_write_of_a_model_stores_the_same_row(storage, model, count):
+    differences = writes_of(storage, model).find_differences(random.Random(model.__name__).sample(CASES, count))
+    assert not differences, "\n".join(differences)
+
+
+@pytest.mark.heavy
+@pytest.mark.guarantee(name="retries")
+def test_repeated_write_of_a_node_subclass_stores_the_same_row(mesh_storage_url):
+    command = [sys.executable, "-m", "tests.unit_of_work.node_subclass_program", mesh_storage_url]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+def update_entry(name, model, origin, old, new):
+    """Return a function that stores an entry, and returns the write of its new value."""
+
+    def prepare(storage):
+        entry = getattr(storage, name).put("k", old)
+        key_name, value_name, *_ = inspect(model).columns.keys()
+        if origin != "read":
+            optional = [column.key for column in inspect(model).columns if column.key not in (key_name, value_name)]
+            entry = model(**{key_name: "k"}, **dict.fromkeys(optional if origin == "constructed with None" else ()))
+        setattr(entry, value_name, new)
+        return lambda uow: getattr(uow, name).update(entry)
+
+    return prepare
+
+
+def write_messages(method, **columns):
+    def prepare(_storage):
+        messages = [message(number, **columns) for number in range(10)]
+        return lambda uow: getattr(uow.messages, method)(messages if method.endswith("many") else messages[0])
+
+    return prepare
+
+
+def append_entries(**columns):
+    def prepare(_storage):
+        entries = [LogEntry(term=1, index=index, **columns) for index in (1, 2)]
+        return lambda uow: uow.consensus_log.append_many(entries)
+
+    return prepare
+
+
+ENTRIES = [
+    ("state", StateEntry, b"old", b"new"),
+    ("runtime_config", ConfigEntry, "old", None),
+    ("routing_table", RoutingEntry, "old", {"via": None}),
+    ("node_states", NodeState, {"up": True}, {"up": None}),
+]
+RUNTIME_WRITES = {
+    **{
+        f"{name} {origin}": (model, update_entry(name, model, origin, *values))
+        for name, model, *values in ENTRIES
+        for origin in ("read", "constructed", "constructed with None")
+    },
+    **{
+        f"{method} {columns}": (Message, write_messages(method, **columns))
+        for method in ("store", "store_many", "send", "send_many")
+        for columns in ({}, {"timestamp": None, "queued": None}, {"timestamp": 7})
+    },
+    "log": (LogEntry, append_entries(entry={"set": None})),
+    "log of None": (LogEntry, append_entries(entry=None, data=None, created_at=None)),
+    "log of bytes": (LogEntry, append_entries(entry=None, data=b"set")),
+}
+
+
+@pytest.mark.parametrize("rollback", ROLLBACKS)
+def test_repeated_write_of_a_runtime_repository_stores_the_same_rows(storage, rollback):
+    def store(model, prepare, rollback, track_changes):
+        error = repeat(storage, prepare(storage), rollback, track_changes=track_changes)
+        table = model.__table__
+        columns = [column for column in table.c if column.name not in ("created_at", "updated_at", "version")]
+        columns = [column == 7 if column.name == "timestamp" else column for column in columns]
+        with storage.begin() as uow:
+            rows = uow.session.execute(select(*columns).order_by(*table.primary_key)).all()
+            due = uow.messages.backlog("b").due
+            uow.messages.delete_many(Message.to_node == "b")
+            uow.session.execute(table.delete())
+        return error, rows, due
+
+    for number, (name, write) in enumerate(RUNTIME_WRITES.items()):
+        first, repeated = (store(*write, how, number % 2 == 0) for how in (None, rollback))
+        assert first[1], name
+        assert repeated == first, name
+
+
+@without_pooler
+def test_run_clears_a_key_again_after_a_conflict(open_storage, mesh_storage_url):
+    with open_storage(mesh_storage_url) as storage:
+        storage.nodes.add(node(region_id="eu", public_key="revoked", port=22))
+        storage.runtime_config.put("revision", 0)
+        inventory = [node(region_id=None, public_key=None)]
+
+        def synchronize(uow):
+            revision = uow.runtime_config.get("revision")
+            uow.nodes.put_many(inventory)
+            if revision.value == 0:
+                with storage.begin() as other:
+                    other.runtime_config.put("revision", 1)
+            revision.value += 1
+            uow.runtime_config.update(revision)
+
+        storage.run(synchronize)
+        stored = storage.nodes.get_by_name("a")
+        assert storage.runtime_config.value("revision") == 2
+        assert (stored.region_id, stored.public_key, stored.port) == (None, "", 22)
