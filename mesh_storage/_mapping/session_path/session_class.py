@@ -6,6 +6,7 @@ Both `uow.session` and the sessions that repositories create internally inherit 
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Mapping
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
@@ -20,6 +21,8 @@ from mesh_storage.errors import InvalidInputError
 
 if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
+
+logger = logging.getLogger("mesh_storage")
 
 S = TypeVar("S", bound=Session)
 SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
@@ -67,6 +70,7 @@ class SessionFactory(FallbackReasons):
         self.track_changes = track_changes
         """Whether the application's units of work track changes by default."""
         self._class, options = _resolve(Session if given is None else given)
+        _warn_of_ignored_methods(getattr(given, "class_", given))
         self._options = {name: value for name, value in options.items() if name not in _SET_BY_UNIT_OF_WORK}
         subclasses = [base for base in self._class.__mro__ if base not in Session.__mro__]
         overridden = {
@@ -112,6 +116,29 @@ def _resolve(given: Any) -> tuple[type[Session], dict[str, Any]]:
         )
     session_class, inner_options = _resolve(inner)
     return session_class, inner_options | options
+
+
+def _warn_of_ignored_methods(given: object) -> None:
+    """Warn if an `AsyncSession` subclass has its own methods, because only its `sync_session_class` is used."""
+    if not isinstance(given, type) or issubclass(given, Session):
+        return
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    names = {
+        name
+        for subclass in {*given.__mro__} - {*AsyncSession.__mro__}
+        for name, member in vars(subclass).items()
+        # Python 3.14 stores the annotations of a class as a function.
+        if (inspect.isroutine(member) or isinstance(member, property)) and not name.startswith("__annotate")
+    }
+    if names:
+        logger.warning(
+            "uow.session ignores these methods of %s: %s. Define overrides in its sync_session_class, and pass that "
+            "class as session_class",
+            given.__name__,
+            ", ".join(sorted(names)),
+            extra={"event": "session_class"},
+        )
 
 
 @cache

@@ -42,6 +42,15 @@ def call_back(work: Awaitable[T]) -> T:
     return await_only(work)
 
 
+def check_awaited() -> None:
+    """Raise SQLAlchemy's `MissingGreenlet` if the caller cannot perform I/O, because it runs outside the greenlet."""
+
+    async def do_nothing() -> None:
+        pass
+
+    await_only(do_nothing())
+
+
 def for_caller(session: Session) -> AsyncSession:
     """Wrap a `Session` in the `AsyncSession` that callers of the async API use."""
 

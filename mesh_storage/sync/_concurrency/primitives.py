@@ -48,6 +48,10 @@ def call_back(result: T) -> T:
     return result
 
 
+def check_awaited() -> None:
+    """Do nothing, because the sync API can perform I/O anywhere."""
+
+
 def for_caller(session: Session) -> Session:
     """Return the session unchanged. The async API wraps it in an `AsyncSession`."""
     return session
