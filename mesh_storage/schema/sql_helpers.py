@@ -39,6 +39,13 @@ def execute(connection: Connection, *statements: str) -> None:
         _send(connection, statement, None)
 
 
+def execute_script(connection: sqlalchemy.Connection, script: str) -> None:
+    """Execute a string of several statements, which asyncpg accepts only inside a `DO` block."""
+    if connection.dialect.driver == "asyncpg":
+        script = "DO " + literals(f"BEGIN {script}; END")
+    execute(connection, script)
+
+
 def oid_of(connection: Connection, relation: str) -> int | None:
     """Return the OID of the relation with the given SQL name, or None if it does not exist."""
     oid: int | None = value(connection, "SELECT to_regclass(%s)::oid::bigint", relation)
@@ -50,8 +57,9 @@ def is_autocommit(connection: sqlalchemy.Connection) -> bool:
 
 
 def is_permission_denied(error: sqlalchemy.exc.DBAPIError) -> bool:
-    """Return whether a psycopg or psycopg2 error reports a missing privilege."""
-    return getattr(getattr(error.orig, "diag", None), "sqlstate", None) == psycopg.errors.InsufficientPrivilege.sqlstate
+    """Return whether a psycopg, psycopg2 or asyncpg error reports a missing privilege."""
+    details = getattr(error.orig, "diag", error.orig)
+    return getattr(details, "sqlstate", None) == psycopg.errors.InsufficientPrivilege.sqlstate
 
 
 def quoted(*name: str) -> str:
@@ -79,6 +87,16 @@ def translated() -> Generator[None]:
 
 def _send(connection: Connection, query: str, parameters: Any) -> Any:
     if isinstance(connection, sqlalchemy.Connection):
+        if parameters and connection.dialect.driver == "asyncpg":
+            query, parameters = _number_placeholders(query, parameters)
         options = {"no_parameters": not parameters}
         return connection.exec_driver_sql(query, parameters or None, execution_options=options)
     return connection.execute(query.encode(), parameters or None)
+
+
+def _number_placeholders(query: str, parameters: tuple[Any, ...] | dict[str, Any]) -> tuple[str, tuple[Any, ...]]:
+    """Return the query with the placeholders `$1`, `$2` and so on, and the parameters in that order."""
+    placeholders = tuple(f"${index + 1}" for index in range(len(parameters)))
+    if isinstance(parameters, dict):
+        return query % dict(zip(parameters, placeholders, strict=True)), tuple(parameters.values())
+    return query % placeholders, parameters

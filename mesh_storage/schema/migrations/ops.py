@@ -24,7 +24,7 @@ from mesh_storage.schema.migrations import frozen_sql, lock_timeouts, runner
 from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.privileges.auto_grant import granted_by_upgrade
-from mesh_storage.schema.sql_helpers import column, execute, oid_of, rows
+from mesh_storage.schema.sql_helpers import column, execute, execute_script, oid_of, rows
 from mesh_storage.schema.triggers.library_tables import DISTRIBUTED
 
 logger = logging.getLogger("mesh_storage")
@@ -182,7 +182,7 @@ def without_policies(table: str) -> Generator[None]:
         execute(op.get_bind(), drop)
     yield
     for _, create in policies:
-        execute(op.get_bind(), create)
+        execute_script(op.get_bind(), create)
 
 
 def _holders(table: str) -> str:
