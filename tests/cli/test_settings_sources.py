@@ -46,3 +46,10 @@ def test_backup_and_maintain_say_that_no_url_is_set(call, monkeypatch):
         assert call("maintain", "--url=embedded:")[2] == ""
         monkeypatch.setenv("MESH_STORAGE_URL", "embedded:")
         assert call("backup", "weekly")[2] == ""
+
+
+@pytest.mark.parametrize("command", ["backup monday", "nodes list"])
+def test_missing_database_is_blamed_on_the_path_only_if_one_was_given(call, command):
+    status, _, error = call(*command.split())
+    assert (status, "set MESH_STORAGE_URL" in error, "correct the path" in error) == (Exit.UNAVAILABLE, True, False)
+    assert "correct the path" in call(*command.split(), "--url=embedded:typo")[2]
