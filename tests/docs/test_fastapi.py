@@ -8,7 +8,7 @@ import httpx
 from mesh_storage import Node
 from tests.docs.test_documents import RUNNABLE
 
-REQUESTS = 500
+REQUESTS = 250
 
 
 def test_documented_dependency_serves_a_burst_of_requests() -> None:
@@ -23,5 +23,6 @@ def test_documented_dependency_serves_a_burst_of_requests() -> None:
 
     with names["storage"] as storage:
         storage.nodes.add_many(Node(name=f"gw-{n}", ip_address="10.0.0.1") for n in range(REQUESTS))
-        assert {response.status_code for response in asyncio.run(send_burst())} == {200}
+        for _ in range(2):  # Each `TestClient` of an application's tests has a new event loop too.
+            assert {response.status_code for response in asyncio.run(send_burst())} == {200}
         assert storage.nodes.count(Node.port == 9000) == REQUESTS
