@@ -416,3 +416,10 @@ def test_default_that_is_too_deep_to_copy_is_stored(add_default):
     for _ in range(5000):
         nested = [nested]
     assert add_default(decorate(sa.Integer, len, int), lambda: nested)[1] == 1
+
+
+def test_inserted_parameters_can_be_pickled(url, define_site):
+    table = define_site(JSONB, default=dict).__table__
+    with opener("sync") as opens, opens(url) as storage, storage.begin() as uow:
+        parameters = uow.session.execute(table.insert().values(version=1)).last_inserted_params()
+    assert pickle.loads(pickle.dumps(parameters)) == {"data": {}, "version": 1}  # noqa: S301
