@@ -17,7 +17,7 @@ from functools import partial
 
 from network import LinkFailure, Network
 from picture import draw, save
-from report import Facts, arguments, in_short, print_report, step
+from report import Facts, arguments, in_short, print_report, printable, step
 from sqlalchemy import func
 
 from mesh_storage import (
@@ -54,7 +54,7 @@ def main() -> None:
     with storage:
         failure = run(storage, network)
     picture = save(draw(network, failure), network.name, options.picture)
-    print(f"\nA picture of it, to open in a browser: {picture}")
+    print(f"\nA picture of it, to open in a browser: {printable(str(picture))}")
 
 
 def run(storage: MeshStorage, network: Network) -> LinkFailure | None:

@@ -69,9 +69,9 @@ def _network(path: str) -> Network:
     try:
         network = read_network(Path(path))
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{path} holds no network: {error}") from None
+        raise argparse.ArgumentTypeError(printable(f"{path} holds no network: {error}")) from None
     if not network.cities:
-        raise argparse.ArgumentTypeError(f"{path} holds no network: it has no nodes")
+        raise argparse.ArgumentTypeError(f"{printable(path)} holds no network: it has no nodes")
     return network
 
 
@@ -81,7 +81,7 @@ def step(what: str) -> Generator[None]:
     # When the output goes to a pipe or a log file, print only complete lines. A partial line would not be shown to the
     # reader.
     one_line = sys.stdout.isatty()
-    print(f"{what} ...", end="" if one_line else "\n", flush=True)
+    print(f"{printable(what)} ...", end="" if one_line else "\n", flush=True)
     started = time.perf_counter()
     outcome = "failed"
     try:
@@ -109,13 +109,14 @@ def print_report(network: Network, facts: Facts, failure: LinkFailure | None) ->
     print(f"  {explained(facts.log_entries, 'log entry', 'log entries', 1 + cities, joined)};", end=" ")
     print(f"indexes {facts.first_index} to {facts.last_index}")
     print(f"  {counted(len(facts.settings), 'setting', 'settings')}:", end=" ")
-    print(", ".join(f"{key} = {value}" for key, value in facts.settings.items()))
+    print(", ".join(printable(f"{key} = {value}") for key, value in facts.settings.items()))
     reason = each_pair if facts.best_routes == pairs else "one from each city to each other city that it can reach"
     print(f"  {counted(facts.best_routes, 'best route', 'best routes')} in the routing table: {reason}")
 
     print("\nGuarantees of the database:")
     right, wrong = ("admits" if ok else "refuses" for ok in (facts.right_key_admitted, facts.wrong_key_admitted))
-    print(f"  the mesh {facts.mesh.name} {right} a node that shows the join key, and {wrong} one that guesses")
+    mesh = printable(facts.mesh.name)
+    print(f"  the mesh {mesh} {right} a node that shows the join key, and {wrong} one that guesses")
     remaining = facts.backlog.due + facts.backlog.leased + facts.backlog.dead
     print(f"  each message was delivered to its receiver once, and {remaining or 'none'} of them is left to deliver")
     print(f"  a transaction that failed half-way left {'nothing' if facts.undone else 'something'} behind")
@@ -129,21 +130,28 @@ def print_report(network: Network, facts: Facts, failure: LinkFailure | None) ->
 def print_failure(failure: LinkFailure) -> None:
     """Print the routes from the most affected city, before and after the failure."""
     source, targets = failure.most_affected()
-    print(f"\nThe link between {failure.link.a} and {failure.link.b} failed:")
+    print(f"\nThe link between {printable(failure.link.a)} and {printable(failure.link.b)} failed:")
     changed = f"{len(failure.changed)} of the {counted(len(failure.before), 'best route', 'best routes')} changed"
     if not targets:
         print(f"  {changed}")
         return
-    print(f"  {changed}, all in one transaction; those that begin in {source} ({len(targets)}, and no city has more):")
+    city = printable(source)
+    print(f"  {changed}, all in one transaction; those that begin in {city} ({len(targets)}, and no city has more):")
     lines = [
         (f"to {target}", in_words(failure.before, source, target), in_words(failure.after, source, target))
         for target in targets[:SHOWN]
     ]
+    lines = [(printable(target), printable(before), printable(after)) for target, before, after in lines]
     width, before_width = (max(len(line[column]) for line in lines) for column in (0, 1))
     for target, before, after in lines:
         print(f"    {target:{width}}  {before:{before_width}}  now {after}")
     if targets[SHOWN:]:
         print(f"    and {len(targets) - SHOWN} more")
+
+
+def printable(text: str) -> str:
+    """Escape the control characters of a name from a file or a database, which a terminal would otherwise obey."""
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
 
 
 def in_short(network: Network) -> str:

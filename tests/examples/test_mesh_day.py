@@ -154,6 +154,15 @@ def test_mesh_day_escapes_non_ascii_names_on_ascii_terminal(url: str, tmp_path: 
 
 
 @pytest.mark.heavy
+def test_mesh_day_escapes_control_characters_in_names(url: str, tmp_path: Path) -> None:
+    places = [("A\x9b2J", 0.0, 0.0), ("B\x9b", 0.0, 10.0), ("C\x9b", 10.0, 5.0)]
+    network = write_network(tmp_path / "odd\x9b.graphml", places, [(0, 1), (1, 2), (0, 2)])
+    report = run(EXAMPLES / "mesh_day.py", network, "--picture", tmp_path / "\x9b.svg", MESH_STORAGE_URL=url)
+    assert "A\\x9b2J" in report
+    assert report.replace("\n", "").isprintable()
+
+
+@pytest.mark.heavy
 def test_mesh_day_flushes_progress_lines_when_stdout_is_piped(mesh_storage_url: str, tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / "mesh_day.py"), "--picture", str(tmp_path / "day.svg")]
     environment = {**os.environ, "MESH_STORAGE_URL": mesh_storage_url, "PYTHONUNBUFFERED": ""}
