@@ -423,3 +423,52 @@ def test_inserted_parameters_can_be_pickled(url, define_site):
     with opener("sync") as opens, opens(url) as storage, storage.begin() as uow:
         parameters = uow.session.execute(table.insert().values(version=1)).last_inserted_params()
     assert pickle.loads(pickle.dumps(parameters)) == {"data": {}, "version": 1}  # noqa: S301
+
+
+def test_default_is_copied_if_only_some_rows_of_a_flush_get_a_mutable_one(storage, define_site):
+    presets = {"gateway": {"ports": []}}
+    model = define_site(JSONB, default=lambda context: presets.get(context.get_current_parameters()["name"]))
+    gateway, _ = add(storage, "uow.session", model(name="gateway"), model(name="sensor"))
+    gateway.data["ports"].append(22)
+    assert presets == {"gateway": {"ports": []}}
+
+
+class NestedOptions(TrackedOptions):
+    """A `Mutable` model whose list reports its changes to the model that created it."""
+
+    def model_post_init(self, _context):
+        vars(self)["tags"] = ReportingList(self.tags)
+        self.tags.owner = self
+
+
+class ReportingList(list):
+    def append(self, item):
+        super().append(item)
+        self.owner.changed()
+
+
+@pytest.mark.parametrize(("is_function", "expected"), [(False, []), (True, ["edge"])])
+def test_members_of_a_mutable_model_need_a_default_function(storage, define_site, is_function, expected):
+    kind = NestedOptions.as_mutable(decorate(JSONB, NestedOptions.model_dump, NestedOptions.model_validate))
+    model = define_site(kind, default=NestedOptions if is_function else NestedOptions())
+    with storage.begin() as uow:
+        uow.session.add(site := model())
+        uow.session.flush()
+        site.data.tags.append("edge")
+    assert [data.tags for data in read_data(storage, model)] == [expected]
+
+
+def test_dataclass_objects_are_independent_only_with_a_default_factory():
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Site(Base):
+        __tablename__ = "sites"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        own: Mapped[dict] = mapped_column(JSONB, default_factory=dict)
+        if not sa.__version__.startswith("2.0."):  # That version rejects such a default.
+            shared: Mapped[dict] = mapped_column(JSONB, default={})
+
+    first, second = Site(1), Site(2)
+    assert first.own is not second.own
+    assert getattr(first, "shared", None) is getattr(second, "shared", None)

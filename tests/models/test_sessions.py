@@ -274,3 +274,12 @@ def test_session_constraint_error_names_model_attribute(storage: MeshStorage) ->
             uow.session.flush()
         raise refused.value
     assert removed.value.field == "Route.source_node_id"
+
+
+def test_session_delete_of_a_mesh_deletes_its_loaded_nodes(uow):
+    mesh_id = uow.meshes.add(Mesh(name="office")).id
+    uow.nodes.add(Node(mesh_id=mesh_id, name="hub", ip_address="10.0.0.1"))
+    mesh = uow.session.get(Mesh, mesh_id, options=[selectinload(Mesh.nodes)])
+    assert len(mesh.nodes) == 1
+    uow.session.delete(mesh)
+    assert uow.nodes.count() == 0

@@ -196,6 +196,12 @@ def test_downgrade_reports_the_data_of_the_current_revision(storage, mesh_storag
         schema.downgrade("0032", mesh_storage_url)
 
 
+def test_downgrade_reports_the_memberships_of_nodes(storage, mesh_storage_url):
+    storage.nodes.add(NodeFactory.build(mesh_id=storage.meshes.add(Mesh(name="office")).id))
+    with pytest.raises(ConflictError, match=r"memberships of nodes in meshes \(1\)"):
+        schema.downgrade("0024", mesh_storage_url)
+
+
 def test_downgrade_keeps_a_join_key_of_a_mesh_without_a_public_key(storage, mesh_storage_url):
     mesh = storage.meshes.add(Mesh(name="office", allow_join=True))
     storage.meshes.set_join_key(mesh.id, "correct horse")
