@@ -77,6 +77,7 @@ def test_only_a_repository_or_populate_existing_reads_a_held_object_again(storag
         uow.commit()
         raw.execute("UPDATE accounts SET balance = 200")
         assert uow.repository(accounts).get(1).balance == 200
+        assert held.balance == (200 if track_changes else 150)
 
 
 class Color(Enum):

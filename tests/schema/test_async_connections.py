@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from alembic import command
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from mesh_storage import ConfigurationError, ConflictError, MeshStorage, schema
+from mesh_storage import ConfigurationError, ConflictError, MeshStorage, MeshStorageError, schema
 from tests.schema import legacy
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import execute, new_role, rows
@@ -163,4 +163,22 @@ def test_async_engine_is_refused_with_advice_that_works(mesh_storage_url, enviro
         with pytest.raises(ConfigurationError, match=f"{type(bind).__name__}.*run_sync"):
             command.upgrade(configure(connection=bind), "head")
     command.upgrade(environment.config(connection=engine_of(engine.url)), "head")
+    assert legacy.exists(mesh_storage_url, "repairs")
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg2"])
+def test_upgrade_on_another_driver_does_not_retry_a_busy_table(create_database, environment, driver):
+    url = create_database("older")
+    engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg2"), poolclass=sa.NullPool)
+    with psycopg.connect(url) as service, pytest.raises(MeshStorageError) as caught:
+        service.execute("SELECT FROM nodes, mesh_state, mesh_messages, mesh_changes")
+        if driver == "asyncpg":
+            upgrade(url, environment, "connect")
+        else:
+            command.upgrade(environment.config(connection=engine), "head")
+    assert "lock timeout" in str(caught.value.__cause__)
+
+
+def test_url_of_pg8000_is_migrated(mesh_storage_url, environment):
+    environment.upgrade(sa.make_url(mesh_storage_url).set(drivername="postgresql+pg8000"))
     assert legacy.exists(mesh_storage_url, "repairs")

@@ -8,6 +8,7 @@ import pytest
 
 from mesh_storage import UnitOfWork, testing
 from mesh_storage.aio import AsyncMeshStorage
+from mesh_storage.testing import NodeFactory, RouteFactory
 from tests.support.keyed_repositories import FACTORIES
 
 
@@ -52,3 +53,9 @@ def test_route_factory_creates_only_missing_nodes(uow: UnitOfWork) -> None:
 
 def test_log_entry_factory_assigns_consecutive_indexes(uow: UnitOfWork) -> None:
     assert [each.index for each in testing.LogEntryFactory.create_batch(3, uow=uow)] == [1, 2, 3]
+
+
+def test_node_of_a_route_is_chosen_with_an_object(storage):
+    with storage.begin() as uow:
+        route = RouteFactory.create(uow=uow, source=NodeFactory.build(name="hub"))
+    assert (storage.nodes.get(route.source_node_id).name, storage.nodes.count()) == ("hub", 2)

@@ -68,6 +68,16 @@ def test_withdraw_skips_a_delivery_that_is_being_claimed(storage):
         assert storage.messages.withdraw("up") == 0
 
 
+def test_repeated_withdraw_cancels_a_claimed_delivery_once_it_is_due(storage, raw):
+    storage.messages.send(command("up", "gw"))
+    assert storage.messages.claim("gw")
+    assert storage.messages.withdraw("up") == 0
+    raw.execute("UPDATE mesh_deliveries SET available_at = now()")  # The lease expires.
+    assert storage.messages.count_results("up") == Counter(due=1)
+    assert storage.messages.withdraw("up") == 1
+    assert not storage.messages.claim("gw")
+
+
 def test_unknown_message_has_no_results(storage):
     assert storage.messages.count_results("up")["done"] == storage.messages.withdraw("up") == 0
     assert not [*storage.messages.stream_results("up")]

@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 from sqlalchemy import bindparam, insert, inspect, select, update
+from sqlalchemy.orm import Session
 
 from mesh_storage import InvalidInputError, Node
 from mesh_storage.aio import AsyncMeshStorage
+from tests.schema.alembic_environment import engine_of
 
 LABELS = {"site": "ams"}
 PLAIN = {"name": "new", "ip_address": "10.0.0.2"}
@@ -65,6 +67,13 @@ def test_other_bulk_writes_store_labels(storage, node, form):
     with storage.begin() as uow:
         STORED[form](uow.session, node)
     assert storage.nodes.count(selector=LABELS) == 1
+
+
+@pytest.mark.parametrize(("key", "expected"), [("labels", {}), ("mesh_labels", LABELS)])
+def test_bulk_rows_of_a_plain_session_need_the_column_name(storage, mesh_storage_url, key, expected):
+    with Session(engine_of(mesh_storage_url)) as session, session.begin():
+        session.execute(insert(Node), [PLAIN | {key: LABELS}])
+    assert storage.nodes.first().labels == expected
 
 
 def test_async_session_rejects_bulk_rows_with_labels(mesh_storage_url):

@@ -1,0 +1,120 @@
+"""Each difference from a Session that the manual states for a unit of work exists, and its advice avoids it."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import func, select
+from sqlalchemy.ext.asyncio import async_object_session
+
+from mesh_storage import MeshStorageError, Node, UnavailableError
+from mesh_storage.aio import AsyncMeshStorage
+from tests.aio.conftest import assert_eventually
+from tests.support.helpers import node, opened
+
+WAITING = """
+    SELECT FROM pg_locks JOIN pg_database ON oid = database WHERE NOT granted AND datname = current_database()
+"""
+
+
+def run_async(url, work, **options):
+    async def main():
+        async with AsyncMeshStorage.open(url) as storage, storage.unit_of_work(**options) as uow:
+            await work(uow)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_only_the_end_of_the_block_releases_the_connection(mesh_storage_url, end):
+    with opened(mesh_storage_url, pool_size=1, pool_timeout=0.05) as storage:
+        with storage.unit_of_work() as uow:
+            uow.nodes.count()
+            getattr(uow, end)()
+            with pytest.raises(UnavailableError, match="waiting for a pooled connection"), storage.begin() as other:
+                other.nodes.count()
+        assert storage.nodes.count() == 0
+
+
+@pytest.mark.parametrize(
+    "read", [lambda uow: uow.session.scalar(select(Node)), lambda uow: uow.nodes.list()], ids=["session", "tracked"]
+)
+def test_rollback_does_not_recover_from_a_cancelled_statement_of_a_session(mesh_storage_url, raw, read):
+    async def work(uow):
+        with raw.transaction():
+            raw.execute("LOCK TABLE nodes")
+            reading = asyncio.ensure_future(read(uow))
+            await assert_eventually(lambda: raw.execute(WAITING).rowcount)
+            reading.cancel()
+            await asyncio.wait([reading])
+        await uow.rollback()
+        with pytest.raises(MeshStorageError):
+            await uow.state.count()
+
+    run_async(mesh_storage_url, work, track_changes=True)
+
+
+def test_cancelled_commit_may_be_stored(storage, mesh_storage_url):
+    async def work(uow):
+        await uow.state.put("key", b"")
+        committing = asyncio.ensure_future(uow.commit())
+        await asyncio.sleep(0)  # The task sends COMMIT in its first step, and then waits for the answer.
+        assert committing.cancel()
+        await asyncio.wait([committing])
+        assert committing.cancelled()
+
+    run_async(mesh_storage_url, work)
+    assert storage.state.count() == 1
+
+
+@pytest.mark.parametrize(("repeats_edit", "expected"), [(False, {}), (True, {"site": "ams"})])
+def test_edit_after_the_first_write_must_be_repeated_in_the_retry(storage, repeats_edit, expected):
+    gateway = node()
+    with suppress(KeyError), storage.begin() as uow:
+        uow.nodes.add(gateway)
+        gateway.labels["site"] = "ams"
+        raise KeyError
+    with storage.begin() as uow:
+        uow.nodes.add(gateway)
+        if repeats_edit:
+            gateway.labels["site"] = "ams"
+        uow.nodes.update(gateway)
+    assert storage.nodes.get(gateway.id).labels == expected
+
+
+def test_get_bind_names_the_dialect_although_bind_is_none(uow):
+    assert uow.session.bind is None
+    assert uow.session.get_bind().dialect.name == "postgresql"
+
+
+def test_bind_can_be_assigned_for_a_package_that_reads_it(mesh_storage_url):
+    async def work(uow):
+        assert getattr(uow.session, "bind", None) is None
+        await uow.nodes.add(node())
+        uow.session.bind = await uow.session.connection()
+        assert uow.session.bind.dialect.name == "postgresql"
+        assert await uow.session.bind.scalar(select(func.count(Node.id))) == 1
+        await uow.rollback()
+
+    run_async(mesh_storage_url, work)
+
+
+def test_close_discards_only_the_changes_that_are_not_flushed(storage):
+    with storage.begin() as uow:
+        uow.session.add(flushed := node("flushed"))
+        uow.session.flush()
+        uow.session.add(node("pending"))
+        uow.session.close()
+        assert flushed not in uow.session
+    assert [stored.name for stored in storage.nodes.list()] == ["flushed"]
+
+
+def test_tracked_object_has_an_async_session_once_that_was_accessed(storage, mesh_storage_url):
+    key = storage.nodes.add(node()).id
+
+    async def work(uow):
+        tracked = await uow.nodes.get(key)
+        assert async_object_session(tracked) is None
+        assert uow.session is async_object_session(tracked)
+
+    run_async(mesh_storage_url, work, track_changes=True)
