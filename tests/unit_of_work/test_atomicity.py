@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 from sqlalchemy import JSON, ForeignKey, Integer, event, select, text
-from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy.exc import IntegrityError, MissingGreenlet
 from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
 
 from mesh_storage import MeshStorage, MeshStorageError
@@ -228,6 +228,20 @@ def test_commit_explains_a_flush_without_await_and_the_unit_of_work_continues(st
     asyncio.run(main())
     assert [entry.key for entry in storage.state.list()] == ["later"]
     assert storage.repository(Account).get(1).balance == 100
+
+
+def test_commit_listener_that_abandons_a_failed_savepoint_prevents_the_commit(storage):
+    def add_duplicate(session):
+        session.begin_nested()
+        session.add(Account(id=1, balance=0))
+        with suppress(IntegrityError):
+            session.flush()
+
+    create_accounts(storage, 1)
+    with pytest.raises(MeshStorageError, match="not committed"), storage.begin() as uow:
+        uow.state.put("order/1", b"")
+        event.listen(uow.session, "before_commit", add_duplicate)
+    assert storage.state.count() == 0
 
 
 def test_rollback_without_await_raises_and_undoes_nothing(storage, mesh_storage_url):
