@@ -133,8 +133,8 @@ def _warn_of_ignored_methods(given: object) -> None:
     }
     if names:
         logger.warning(
-            "uow.session ignores these methods of %s: %s. Define overrides in its sync_session_class, and pass that "
-            "class as session_class",
+            "uow.session and the repositories ignore these methods of %s: %s. Define overrides in its "
+            "sync_session_class, and pass that class as session_class",
             given.__name__,
             ", ".join(sorted(names)),
             extra={"event": "session_class"},
