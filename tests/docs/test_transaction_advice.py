@@ -109,6 +109,15 @@ def test_close_discards_only_the_changes_that_are_not_flushed(storage):
     assert [stored.name for stored in storage.nodes.list()] == ["flushed"]
 
 
+def test_close_inside_a_savepoint_discards_flushed_rows(storage):
+    with storage.begin() as uow:
+        uow.nodes.add(node("before"))
+        with uow.savepoint(), uow.session as session:
+            session.add(node("inside"))
+            session.flush()
+    assert [stored.name for stored in storage.nodes.list()] == ["before"]
+
+
 def test_tracked_object_has_an_async_session_once_that_was_accessed(storage, mesh_storage_url):
     key = storage.nodes.add(node()).id
 
