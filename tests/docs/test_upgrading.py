@@ -173,3 +173,72 @@ def test_default_check_lists_the_values_that_reached_later_rows(mesh_storage_url
     for column in ("data", "tags"):
         found = raw.execute(query.replace("data", column))
         assert sorted((item, ids) for item, ids in found if isinstance(item, str)) == expected
+
+
+COMMIT_A_PART_AND_RETRY_A_PUT = """
+import asyncio
+import logging
+
+from sqlalchemy.orm import selectinload
+
+from mesh_storage import Mesh, Node, SerializationError
+from mesh_storage.aio import AsyncMeshStorage
+
+class Members:
+    def __init__(self, mesh):
+        self.mesh = mesh
+
+    def __repr__(self):
+        return repr(self.mesh.nodes)
+
+async def rename(storage, key, *options):
+    async with storage.begin() as uow:
+        await uow.state.put("renamed", b"")
+        mesh = await uow.session.get(Mesh, key, options=options)
+        mesh.name = "lab"
+        logging.warning("renamed the mesh of %r", Members(mesh))
+
+async def synchronize(storage, conflicts):
+    inventory = [Node(name="gw-1", ip_address="10.0.0.1", public_key=None)]
+
+    async def write(uow):
+        await uow.nodes.put_many(inventory)
+        if conflicts:
+            raise conflicts.pop()
+
+    await storage.run(write)
+
+async def show(storage):
+    mesh, node = await storage.meshes.first(), await storage.nodes.first()
+    print("stored:", await storage.state.count(), mesh.name, repr(node.public_key))
+
+async def main():
+    async with AsyncMeshStorage.open() as storage:
+        key = (await storage.meshes.add(Mesh(name="office"))).id
+        await storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", public_key="revoked"))
+        try:
+            await rename(storage, key)
+        except Exception:
+            logging.exception("the request failed")
+        await synchronize(storage, [SerializationError("conflict", retryable=True)])
+        await show(storage)
+
+        await rename(storage, key, selectinload(Mesh.nodes))
+        await synchronize(storage, [])
+        await show(storage)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("version", "damage"), [("0.10.1", "1 office 'revoked'"), (None, "0 office ''")])
+def test_log_search_finds_a_partial_commit_and_a_new_sync_clears_the_key(mesh_storage_url, tmp_path, version, damage):
+    if version:
+        extract_commit(RELEASES[version][0], tmp_path)
+    status, said = run("python", "-c", COMMIT_A_PART_AND_RETRY_A_PUT, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    assert status == 0, said
+    stored = [line.removeprefix("stored: ") for line in said.splitlines() if line.startswith("stored: ")]
+    assert stored == [damage, "1 lab ''"]
+    assert "MissingGreenlet" in said
+    assert ("PendingRollbackError" in said) == bool(version)
