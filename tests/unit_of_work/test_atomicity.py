@@ -146,8 +146,8 @@ def check_outcomes(storage, cases, succeeded):
         stored = f"order/{number}" in keys, f"receipt/{number}" in keys, balances.get(number)
         allowed = [(True, True, 70)] if number in succeeded else [(False, False, 100)]
         # A failed flush rolls back the session's savepoint even if its error is caught inside, as in SQLAlchemy.
-        is_undone = case.block == "begin_nested" or (case.block == "savepoint" and case.is_caught_outside)
-        if number in succeeded and is_undone:
+        is_undone = case.block == "savepoint" and (case.is_caught_outside or case.mistake == "invalid bulk insert")
+        if number in succeeded and (is_undone or case.block == "begin_nested"):
             allowed.append((True, False, 100))
         if stored not in allowed:
             wrong.append(f"{case}: succeeded={number in succeeded}, (order, receipt, balance)={stored}")
@@ -242,6 +242,16 @@ def test_commit_listener_that_abandons_a_failed_savepoint_prevents_the_commit(st
         uow.state.put("order/1", b"")
         event.listen(uow.session, "before_commit", add_duplicate)
     assert storage.state.count() == 0
+
+
+def test_error_of_a_bulk_method_may_be_caught_inside_its_savepoint(storage):
+    create_accounts(storage, 1)
+    with storage.begin() as uow:
+        uow.state.put("order/1", b"")
+        with uow.savepoint(), suppress(IntegrityError):
+            uow.session.bulk_insert_mappings(Account, [{"id": 1, "balance": 0}])
+        uow.session.add(Account(id=2, balance=0))
+    assert (storage.state.count(), storage.repository(Account).count()) == (1, 2)
 
 
 def test_rollback_without_await_raises_and_undoes_nothing(storage, mesh_storage_url):
