@@ -151,7 +151,7 @@ def test_missing_privilege_is_explained_on_asyncpg(create_database, environment,
 def test_idle_asyncpg_connection_through_a_pooler_is_refused(url, environment):
     class Pooled(asyncpg.Connection):
         def get_server_pid(self):
-            return super().get_server_pid() + 1  # A pooler reports a process ID of its own.
+            return super().get_server_pid() + 1  # A pooler reports a different process ID.
 
     with pytest.raises(ConfigurationError, match="pooler"):
         upgrade(url, environment, "connect", connection_class=Pooled)
