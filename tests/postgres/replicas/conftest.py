@@ -55,6 +55,16 @@ def own_servers(programs: Path) -> Iterator[Replication]:
         yield replication
 
 
+@pytest.fixture
+def unhurried_last_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    """End the wait for a replica early, so that a test can check the reason for the fallback.
+
+    The last poll decides that reason. It normally has as little as 10 ms, so a busy machine makes it `unreachable`.
+    """
+    for api in ("aio", "sync"):
+        monkeypatch.setattr(f"mesh_storage.{api}._postgres.replicas._STATUS_QUERY_S", 0.4)
+
+
 def pause(*standbys: PostgresServer) -> None:
     """Pause WAL replay on the given standbys."""
     for standby in standbys:

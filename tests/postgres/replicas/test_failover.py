@@ -68,6 +68,7 @@ def test_replica_reads_follow_new_primary_after_failover(own_servers: Replicatio
 
 
 @pytest.mark.heavy
+@pytest.mark.usefixtures("unhurried_last_poll")
 def test_unprivileged_role_reads_from_primary_until_standby_checkpoints_after_failover(
     own_servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:

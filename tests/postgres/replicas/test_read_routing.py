@@ -89,6 +89,7 @@ def test_read_after_position_picks_replica_that_has_replayed_it(replicated: Mesh
 
 
 @pytest.mark.timing
+@pytest.mark.usefixtures("unhurried_last_poll")
 def test_read_falls_back_to_primary_when_replicas_lag(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -134,6 +135,7 @@ def test_short_caller_timeout_does_not_mark_replica_as_failed(replicated: MeshSt
 
 
 @pytest.mark.timing
+@pytest.mark.usefixtures("unhurried_last_poll")
 def test_max_lag_excludes_replicas_that_are_too_far_behind(
     servers: Replication, opens: Open, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -208,6 +210,7 @@ def test_health_reports_lag_of_each_replica(replicated: MeshStorage, servers: Re
 
 
 @pytest.mark.timing
+@pytest.mark.usefixtures("unhurried_last_poll")
 def test_metrics_cover_replica_pools_and_fallbacks_to_primary(servers: Replication, opens: Open) -> None:
     recorder = Recorder()
     with opens(servers, recorder.telemetry(), replica_timeout=2.0, replica_pool_size=3) as storage:
