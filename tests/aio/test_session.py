@@ -68,9 +68,24 @@ def test_lazy_load_without_await_raises_and_the_work_continues(run_at_rest):
             uow.session.add(added := node())
             await uow.session.flush()
             uow.session.expire(added)
-            with pytest.raises(MissingGreenlet, match="Load attributes eagerly"):
+            with pytest.raises(MissingGreenlet, match="greenlet_spawn has not been called"):
                 _ = added.name
         assert await storage.nodes.count() == 1
+
+    run_at_rest(work)
+
+
+def test_session_can_begin_after_a_commit_and_a_lazy_load_without_await(run_at_rest):
+    async def work(storage):
+        async with storage.begin() as uow:
+            uow.session.add(added := node())
+            await uow.commit()
+            uow.session.expire(added)
+            with pytest.raises(MissingGreenlet):
+                _ = added.name
+            async with uow.session.begin():
+                uow.session.add(node("b"))
+        assert await storage.nodes.count() == 2
 
     run_at_rest(work)
 
