@@ -1,4 +1,4 @@
-"""Repeat the writes of a `Node` subclass in a process of its own, because it adds columns to the library's table."""
+"""Repeat the writes of a `Node` subclass in a separate process, because it adds columns to the library's table."""
 
 import random
 import sys
@@ -20,5 +20,4 @@ with MeshStorage.open(sys.argv[1]) as storage:
         uow.session.execute(text("ALTER TABLE nodes ADD owner text, ADD serial text"))
     columns = dict.fromkeys(("owner", "serial", "region_id", "public_key"), ("old", "new", "other"))
     writes = ModelWrites(storage, Device, columns, key={"name": "a"}, required={"ip_address": "::1"})
-    count = int(sys.argv[2]) if sys.argv[2:] else 60
-    sys.exit("\n".join(writes.find_differences(random.Random(1).sample(CASES, count))) or None)
+    sys.exit("\n".join(writes.find_differences(random.Random(1).sample(CASES, 60))) or None)
