@@ -6,10 +6,11 @@ The test suite includes a one-minute run with and without `notify`. `make chaos`
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from itertools import product
 from typing import Any
@@ -31,7 +32,9 @@ from tests.chaos.worker import CONNECT_TIMEOUT_S, LOCK_TIMEOUT_S, POOL_TIMEOUT_S
 from tests.support.postgres_servers import Cluster
 from tests.support.processes import eventually, sockets
 
-pytestmark = pytest.mark.heavy
+# If a connection is closed during `executemany`, as after a second cancellation, psycopg's suspended generator still
+# tries to flush it when it is collected. Python reports that error, but it affects no call.
+pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore:Exception ignored.*BasePipeline._exit_gen")]
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
 EXTRA_SECONDS = 180
@@ -44,6 +47,13 @@ THREADS_POOL, TASKS_POOL = 4, 6
 SESSIONS = THREADS_POOL + TASKS_POOL
 
 _OURS = f"FROM pg_stat_activity WHERE application_name = '{APPLICATION}'"
+
+
+@pytest.fixture(autouse=True)
+def collected_garbage() -> Iterator[None]:
+    """Run the finalizers of a test's objects, so that their warnings are not attributed to a later test."""
+    yield
+    gc.collect()
 
 
 def settings(cluster: Cluster, pool_size: int) -> Settings:
