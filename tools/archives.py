@@ -25,6 +25,7 @@ RELEASES = {
     "0.9.0": ("3dd2d8a", "0039"),
     "0.10.0": ("eea0f14", "0039"),
     "0.10.1": ("e40c496", "0039"),
+    "0.10.2": ("43cbcfb", "0039"),
 }
 """The commit and head revision of each earlier release, oldest first."""
 
