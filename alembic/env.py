@@ -26,7 +26,7 @@ def run_migrations_online() -> None:
         library_env.run_on_server(attributes["connect"])
     elif attributes.get("locked_connection") is not None:  # schema.run_migrations() in an application's env.py
         library_env.run_for_application(attributes["locked_connection"], attributes["after_revision"])
-    elif attributes.get("connection") is not None:  # a test or a restore
+    elif attributes.get("connection") is not None:  # an application, a test or a restore
         library_env.run_on_connection(attributes["connection"])
     else:  # alembic upgrade head
         library_env.run_from_settings()

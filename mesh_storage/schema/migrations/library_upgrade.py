@@ -9,11 +9,12 @@ from contextlib import nullcontext
 import sqlalchemy
 import sqlalchemy.exc
 
-from mesh_storage.errors import ConfigurationError
+from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
+from mesh_storage.errors import ConfigurationError, StorageTimeoutError
 from mesh_storage.models import table_names
 from mesh_storage.schema import deploy, table_lookup
 from mesh_storage.schema.migrations import caller_connection, lock_timeouts, runner
-from mesh_storage.schema.sql_helpers import is_autocommit, is_permission_denied, literals
+from mesh_storage.schema.sql_helpers import get_sqlstate, is_autocommit, is_permission_denied, literals
 
 logger = logging.getLogger("mesh_storage")
 
@@ -74,6 +75,12 @@ def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = la
     try:
         runner.retry_while_locked(attempt)
     except sqlalchemy.exc.DBAPIError as error:
+        if get_sqlstate(error) == LOCK_NOT_AVAILABLE and connection.dialect.driver != "psycopg":
+            raise StorageTimeoutError(
+                f"a table of mesh_storage is busy, and an upgrade on {connection.dialect.driver} is not retried; run "
+                "it again, or give Alembic a URL instead of a connection",
+                sqlstate=LOCK_NOT_AVAILABLE,
+            ) from error
         raise deploy.migration_error(error) from error
 
 
