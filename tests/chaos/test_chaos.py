@@ -32,9 +32,7 @@ from tests.chaos.worker import CONNECT_TIMEOUT_S, LOCK_TIMEOUT_S, POOL_TIMEOUT_S
 from tests.support.postgres_servers import Cluster
 from tests.support.processes import eventually, sockets
 
-# If a connection is closed during `executemany`, as after a second cancellation, psycopg's suspended generator still
-# tries to flush it when it is collected. Python reports that error, but it affects no call.
-pytestmark = [pytest.mark.heavy, pytest.mark.filterwarnings("ignore:Exception ignored.*BasePipeline._exit_gen")]
+pytestmark = pytest.mark.heavy
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS") or 60)
 EXTRA_SECONDS = 180

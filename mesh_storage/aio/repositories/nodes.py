@@ -32,6 +32,7 @@ from mesh_storage.aio.repositories.model import AsyncModelRepository, AsyncRunti
 from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputError
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.models.constructor import find_instant_defaults
 from mesh_storage.models.labels import keeping_stored_labels
 from mesh_storage.models.type_variables import NodeT
 
@@ -353,7 +354,7 @@ class AsyncNodeModelRepository(AsyncNodeRepository[NodeT]):
 
 
 def _has_id(node: object) -> bool:
-    return isinstance(node, Node) and vars(node).get("id") is not None
+    return isinstance(node, Node) and vars(node).get("id") is not None and "id" not in find_instant_defaults(node)
 
 
 def _joined_states(model: ModelInfo[Any], rows: Sequence[Row]) -> dict[str, NodeState]:
