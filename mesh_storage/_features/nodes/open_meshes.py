@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 from datetime import datetime
 
-from sqlalchemy import ARRAY, ColumnElement, DateTime, Text, func, literal, select, tuple_
+from sqlalchemy import ARRAY, ColumnElement, DateTime, Text, exists, func, literal
 
 from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage.models import Mesh
@@ -27,11 +27,16 @@ def classify(entities: Iterable[object]) -> tuple[list[Mesh], list[Mesh]]:
 
 
 def match_sources(meshes: list[Mesh]) -> ColumnElement[bool]:
-    """Return a criterion for the rows that are still as these meshes have read them. A new key renews `updated`."""
-    dated = [values for values in map(vars, meshes) if isinstance(values.get("updated"), datetime)]
+    """Return a criterion for the rows from which these meshes were read.
+
+    An earlier copy has the same id and creation time, but it is older than a mesh whose key was set afterwards.
+    """
+    times = ("created", "updated")
+    dated = [values for values in map(vars, meshes) if all(isinstance(values.get(name), datetime) for name in times)]
     ids = literal([str(values.get("id")) for values in dated], ARRAY(Text))
-    times = literal([values["updated"] for values in dated], ARRAY(DateTime(timezone=True)))
-    return tuple_(Mesh.id, Mesh.updated).in_(select(func.unnest(ids), func.unnest(times)))
+    arrays = [literal([values[name] for values in dated], ARRAY(DateTime(timezone=True))) for name in times]
+    read = func.unnest(ids, *arrays).table_valued("id", *times).render_derived()
+    return exists().where(Mesh.id == read.c.id, Mesh.created == read.c.created, Mesh.updated >= read.c.updated)
 
 
 def warn_if_open(meshes: Iterable[Mesh]) -> None:
