@@ -35,15 +35,15 @@ def test_command_reads_an_env_pipe_only_once(call, mesh_storage_url, tmp_path, c
     assert [read.args[0].name for read in read_bytes.call_args_list].count(".env") == 1
 
 
-def test_backup_and_maintain_say_that_no_url_is_set(call, monkeypatch):
+def test_backup_health_and_maintain_say_that_no_url_is_set(call, monkeypatch):
     with MeshStorage.open("embedded:"):
-        for command in (["backup", "nightly"], ["maintain"]):
+        for command in (["backup", "nightly"], ["health"], ["maintain"]):
             status, fields, error = call(*command, "--json")
             assert status == Exit.OK
-            assert "error" not in fields
+            assert fields.get("error") is None
             assert "no URL is set" in error
             assert "MESH_STORAGE_URL" in error
-        assert call("maintain", "--url=embedded:")[2] == ""
+        assert call("maintain", "--url=embedded:")[2] == call("health", "--url=embedded:")[2] == ""
         monkeypatch.setenv("MESH_STORAGE_URL", "embedded:")
         assert call("backup", "weekly")[2] == ""
 

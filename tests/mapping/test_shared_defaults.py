@@ -1,5 +1,6 @@
 """Each object gets its own copy of a mutable default, so an in-place change of one row is never stored in another."""
 
+import copy
 import json
 import pickle
 import threading
@@ -472,3 +473,13 @@ def test_dataclass_objects_are_independent_only_with_a_default_factory():
     first, second = Site(1), Site(2)
     assert first.own is not second.own
     assert getattr(first, "shared", None) is getattr(second, "shared", None)
+
+
+def test_edit_of_copied_parameters_leaves_the_default_unchanged(mesh_storage):
+    table = sa.Table("sites", sa.MetaData(), sa.Column("data", JSONB, default={"owners": []}))
+    with mesh_storage.begin() as uow:
+        table.create(uow.session.connection())
+        parameters = copy.copy(uow.session.execute(table.insert()).last_inserted_params())
+        parameters["data"]["owners"].append("red")
+        uow.session.execute(table.insert())
+        assert uow.session.scalars(table.select()).all() == [{"owners": []}] * 2

@@ -88,7 +88,7 @@ def test_other_commands_say_why_they_wait(blocked_config, monkeypatch, caplog, r
     assert caplog.text.count("another process is migrating this database; waiting") == 1
 
 
-@pytest.mark.parametrize("target", ["head", "heads", "0038"])
+@pytest.mark.parametrize("target", ["head", "heads", "0038", "-1", "0039@head"])
 def test_stamp_is_refused_while_tables_are_missing(url, target):
     assert "alembic upgrade head" in run_alembic(url, "stamp", target, fails=True)
     assert rows(url, "SELECT FROM pg_tables WHERE schemaname = 'public'") == []
@@ -126,7 +126,7 @@ def test_manual_repairs_a_stamp_that_an_earlier_release_accepted(url, monkeypatc
 
 
 def test_complete_schema_can_be_stamped(mesh_storage_url):
-    for target in ("base", "0020", "head"):
+    for target in ("base", "-1", "0020", "head"):
         run_alembic(mesh_storage_url, "stamp", target)
     assert rows(mesh_storage_url, "TABLE mesh_revision") == [(schema.head(),)]
 

@@ -87,21 +87,25 @@ class ModelWrites:
 
         error = repeat(self._storage, write, rollback, track_changes=track_changes, meanwhile=write_as_other_client)
         with self._storage.begin() as uow:
-            return error, uow.session.execute(select(*(getattr(self._model, name) for name in self._columns))).all()
+            query = select(*(getattr(self._model, name) for name in self._columns)).filter_by(**self._key)
+            return error, uow.session.execute(query).all()
 
     def _prepare(self, origin, values):
         self._repository.delete_many(*(getattr(self._model, name) == value for name, value in self._key.items()))
         if origin == "new":
             return self._construct(values)
-        key = self._repository.add(self._construct(self._pick(0))).id
+        stored = self._repository.add(self._construct(self._pick(0)))
+        key = {
+            name: getattr(stored, name) for name, column in inspect(self._model).columns.items() if column.primary_key
+        }
         if origin == "constructed":
             return self._construct(values)
         if origin == "read":
-            entity = self._repository.get(key)
+            entity = self._repository.get(*key.values())
             for name, value in values.items():
                 setattr(entity, name, value)
             return entity
-        entity = self._construct(values | {"id": key})
+        entity = self._construct(values | key)
         if origin == "inspected":  # This gives a library object its instance state.
             inspect(entity)
         return entity

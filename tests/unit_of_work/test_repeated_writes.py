@@ -11,6 +11,7 @@ from sqlalchemy.orm import DeclarativeBase, mapped_column
 from mesh_storage import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
 from tests.support.both_apis import without_pooler
 from tests.support.helpers import message, node
+from tests.support.model_rows import MODELS, PARENTS, build_values, list_columns
 from tests.support.processes import ROOT
 from tests.unit_of_work.repeated_writes import CASES, ROLLBACKS, ModelWrites, repeat
 
@@ -51,26 +52,36 @@ for listener in ("before_insert", "before_update"):  # Its writes then use a Ses
     event.listen(AuditedSite, listener, lambda *_: None)
 
 
+def writes_of_library_model(storage, model):
+    """Vary every column that the mapper has, apart from those that identify the row or that it cannot do without."""
+    with storage.begin() as uow:
+        uow.session.connection().exec_driver_sql(PARENTS)
+    variants = [build_values(model, variant) for variant in range(3)]
+    mapped = list_columns(model)
+    names = {Mesh: ["name"], Node: ["mesh_id", "name"]}.get(model)
+    key = {name: variants[0][name] for name in names or [name for name in mapped if mapped[name].primary_key]}
+    required = {}
+    columns = {}
+    for name, column in mapped.items():
+        if name in key or column.primary_key:
+            continue
+        if column.nullable or column.server_default is not None:
+            columns[name] = [values[name] for values in variants]
+        else:
+            required[name] = variants[0][name]
+    return ModelWrites(storage, model, columns, key=key, required=required, by=[Mesh.name] if model is Mesh else None)
+
+
 def writes_of(storage, model):
-    if model is Mesh:
-        columns = {"description": TEXTS, "public_key": TEXTS, "allow_join": (True, False, True)}
-        return ModelWrites(storage, Mesh, columns, key={"name": "a"}, by=[Mesh.name])
-    if model is Node:
-        columns = dict.fromkeys(("region_id", "public_key", "platform"), TEXTS)
-        columns |= {"port": (1, 2, 3), "labels": [{"site": value} for value in TEXTS]}
-        return ModelWrites(storage, Node, columns, key={"name": "a"}, required={"ip_address": "::1"})
-    if model is Route:
-        source, target = storage.nodes.add_many([node("a"), node("b")])
-        ends = {"source_node_id": source.id, "target_node_id": target.id}
-        columns = {"cost": (1, 2, 3), "bidirectional": (True, False, True)}
-        return ModelWrites(storage, Route, columns, key={"id": f"route_01J{1:023}"}, required=ends)
+    if model in MODELS:
+        return writes_of_library_model(storage, model)
     with storage.begin() as uow:
         Base.metadata.create_all(uow.session.connection())
     columns = dict.fromkeys(("plain", "defaulted", "served", "document", "decorated"), TEXTS)
     return ModelWrites(storage, model, columns, key={"name": "a"}, by=[model.name])
 
 
-@pytest.mark.parametrize("model", [Mesh, Node, Route, Site, AuditedSite])
+@pytest.mark.parametrize("model", [Mesh, Node, Route, LogEntry, Site, AuditedSite])
 @pytest.mark.parametrize("count", [60, pytest.param(len(CASES), marks=pytest.mark.heavy)])
 def test_repeated_write_of_a_model_stores_the_same_row(storage, model, count):
     differences = writes_of(storage, model).find_differences(random.Random(model.__name__).sample(CASES, count))

@@ -1,0 +1,30 @@
+"""An object that is read from one database and added to another stores an equal row."""
+
+import pytest
+
+from mesh_storage import MeshStorage
+from tests.support.model_rows import MODELS, PARENTS, build_values, list_columns, read_row
+
+
+@pytest.fixture(scope="module")
+def source(mesh_storage_databases):
+    with mesh_storage_databases.fresh() as url, MeshStorage.open(url) as opened:
+        with opened.begin() as uow:
+            uow.session.connection().exec_driver_sql(PARENTS)
+            uow.session.add_all(model(**build_values(model)) for model in MODELS)
+        yield opened
+
+
+@pytest.mark.parametrize("tracks", [False, True])
+def test_copy_in_another_database_has_an_equal_row(source, storage, raw, tracks):
+    raw.execute(PARENTS)
+    for model in MODELS:
+        values = build_values(model)
+        key = [values[name] for name, column in list_columns(model).items() if column.primary_key]
+        for method in ("add", "add_many", "put", "put_many"):
+            with source.begin(track_changes=tracks) as uow:
+                entity = uow.repository(model).get(*key)
+            with storage.unit_of_work(track_changes=tracks) as uow:
+                getattr(uow.repository(model), method)([entity] if method.endswith("many") else entity)
+                assert read_row(uow.session, model) == values, (model, method)
+                uow.rollback()
