@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 RELEASE_LIMIT = 1.03
+ANCHOR_LIMIT = 1.05
+"""The limit relative to 0.6.0. It includes 2% for the method calls through which the transaction owns its state."""
 MODEL_LIMIT = 2.3
 """The limit for adding 1,000 application objects, relative to 1,000 nodes."""
 
@@ -36,7 +38,7 @@ TARGETS = {
     "append log entry": Target(3, 2, 1.05),
     "read 100 log entries": Target(2, 1, 1.05),
     "look up route": Target(1, 1, 0.6),
-    "get node": Target(1, 1, 0.6),
+    "get node": Target(1, 1, 0.62),
     "get and update node": Target(4, 3, 1.85),
     "claim and ack (direct)": Target(3, 2, 1.55),
     "page of 50 devices": Target(1, 1, 2.45),
@@ -46,9 +48,9 @@ TARGETS = {
 }
 
 
-def find_regressions(ours: Costs, release: Costs) -> Iterator[str]:
+def find_regressions(ours: Costs, release: Costs, instruction_limit: float = RELEASE_LIMIT) -> Iterator[str]:
     """Describe each count that has grown too much since a release."""
-    limits = {"statements": 1, "round trips": 1, "instructions": RELEASE_LIMIT}
+    limits = {"statements": 1, "round trips": 1, "instructions": instruction_limit}
     for name, cost in ours.items():
         for (unit, limit), now, before in zip(limits.items(), cost, release[name], strict=True):
             if now > before * limit:

@@ -15,8 +15,8 @@ import mesh_storage
 from tools.archives import RELEASES, extract_commit
 
 PREVIOUS, _ = [*RELEASES.values()][-1]
-_ANCHOR, _ = RELEASES["0.6.0"]
-COMPARED = ",".join(dict.fromkeys([PREVIOUS, _ANCHOR]))
+ANCHOR, _ = RELEASES["0.6.0"]
+COMPARED = ",".join(dict.fromkeys([PREVIOUS, ANCHOR]))
 """The commits to compare with. The older one stays, so that small losses cannot add up from release to release."""
 
 

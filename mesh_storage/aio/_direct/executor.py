@@ -21,8 +21,9 @@ from mesh_storage.aio._direct.batcher import AsyncBatcher
 from mesh_storage.aio._direct.call import AsyncCall, MethodCall
 from mesh_storage.aio._direct.shared import AsyncSharedState
 from mesh_storage.aio._lifecycle.unit_of_work_context import CALLERS_UNIT, AsyncUnitOfWorkContext
+from mesh_storage.aio._postgres.checkout import NO_CONNECTION
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
-from mesh_storage.aio._postgres.transaction import NO_CONNECTION, AsyncTransaction
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError

@@ -24,7 +24,7 @@ class AsyncBeginListeners:
 
     def __init__(self, transaction: AsyncTransaction, savepoint_name: bytes) -> None:
         self._transaction = transaction
-        self._savepoints = transaction.savepoints
+        self._depth = len(transaction.savepoints) + 1
         self._name = savepoint_name
         self._has_followed = False
         self._are_inside = False
@@ -33,7 +33,7 @@ class AsyncBeginListeners:
         """Add a last listener to `uow.session`, or to the first private session, before it connects."""
         transaction = self._transaction
         if session is transaction.session:
-            transaction.on_bind = None  # Its own savepoints will be inside this one, which must then stay.
+            transaction.pin_savepoint()  # Its own savepoints will be inside this one, which must then stay.
         elif self._has_followed:
             return
         if events_of(session).after_begin:
@@ -43,7 +43,7 @@ class AsyncBeginListeners:
     async def repeat_if_undone(self) -> None:
         """After the rollback, call the listeners again if the savepoint could not be moved."""
         transaction = self._transaction
-        if self._are_inside and transaction.checkout.failure is None:
+        if self._are_inside and transaction.failure is None:
             try:
                 await transaction.in_session(session_of(transaction).announce_begin)
             except MeshStorageError as error:
@@ -55,7 +55,7 @@ class AsyncBeginListeners:
     async def _move_savepoint(self) -> None:
         connection = self._transaction.connection
         # On Citus, the coordinator's transaction id does not reveal a write on a worker.
-        may_be_empty = self._transaction.savepoints is self._savepoints and not connection.has_written
+        may_be_empty = len(self._transaction.savepoints) == self._depth and not connection.has_written
         if may_be_empty and (await connection.command(_HAS_NO_WRITES)).ntuples:
             await connection.command(b"RELEASE %b; SAVEPOINT %b" % (self._name, self._name))
         else:

@@ -249,7 +249,7 @@ class AsyncReplicaReader:
         if reason is None:
             if self._wanted.needs_freshness:
                 replica.backoff.behind.forget()
-            transaction.checkout.fall_back = partial(self._move, replica)
+            transaction.checkout.allow_fall_back(partial(self._move, replica))
         return reason or transaction
 
     def _fail(self, replica: AsyncReplica, begun: float, end: float) -> None:
@@ -293,19 +293,17 @@ class AsyncReplicaReader:
         newest data. At higher isolation levels, a transaction can move only on its first statement. A transaction that
         has an ORM session never moves.
         """
-        if failed.checkout.failure is not error or failed.session is not None or failed.connection.is_overdue:
+        if failed.failure is not error or failed.session is not None or failed.connection.is_overdue:
             return False
-        if (failed.options.has_snapshot and failed.has_results) or not is_of_replica(error):
+        if not is_of_replica(error):
             return False
         if failed.checkout.is_lost:
             replica.backoff.fail(0.0)
         self._replicas.fall_back("failed")
-        # The swap gives the primary's connection to the failed transaction, and the replica's connection to `other`.
-        # Leaving this block therefore releases the replica's connection.
-        async with await self._from_primary() as other:
+        async with await self._from_primary() as other:  # After the move, this releases the replica's connection.
             if failed.checkout.fall_back is None:  # The unit of work has ended in the meantime.
                 return False
-            failed.checkout, other.checkout = other.checkout, failed.checkout
+            failed.move_to_primary(other)
         return True
 
     async def _from_primary(self) -> AsyncTransaction:
@@ -331,9 +329,7 @@ class AsyncReplicaReader:
                 connection.state = await transaction.server_state()
             is_usable = wanted.can_serve(connection.state)
             if not is_usable:
-                # Marking the connection as lost also discards the pool's other existing connections.
-                transaction.checkout.is_lost = True
-                await connection.discard()
+                await transaction.checkout.discard_as_lost()
         finally:
             if not is_usable:
                 await primary.release(transaction)

@@ -104,7 +104,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
 
     async def _lock(self, prefix: str) -> None:
         transaction = self._transaction
-        transaction.require_no_snapshot()
+        transaction.checkout.require_no_snapshot()
         # A query for locks would take the snapshot before it waits, whereas LOCK TABLE takes none.
         if prefix and not transaction.options.has_snapshot:
             await transaction.execute(_LOCK_AS_WRITER)

@@ -1,0 +1,247 @@
+"""The loan of a pooled connection to a transaction, and the way in which transactions begin on it.
+
+The connection's status is the only record of whether BEGIN has been sent. BEGIN is pipelined with the first statement,
+and again with the first statement after a commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Generic, Protocol, TypeVar
+
+import sqlalchemy
+
+from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTracker
+from mesh_storage._citus.number_reserve import NumberReserve
+from mesh_storage._citus.shard_map import ShardMap
+from mesh_storage._mapping.session_path.session_class import SessionFactory
+from mesh_storage._postgres.connect.target import Server
+from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
+from mesh_storage._postgres.notifier import Notifier
+from mesh_storage._postgres.observer_protocols import PoolObserver
+from mesh_storage._postgres.offline_engine import OfflineEngine
+from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, classify_error, failed_before
+from mesh_storage._postgres.transaction.options import TransactionOptions, build_begin
+from mesh_storage._postgres.transaction.states import AUTOCOMMIT, PIPELINED, WITH_CHECKOUT, WITH_EVENTS, BeginMode
+from mesh_storage.aio._citus.worker_monitor import AsyncWorkerMonitor
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
+from mesh_storage.aio._postgres.connection import AsyncServerConnection
+from mesh_storage.aio._postgres.deadline_connection import IDLE, LOST
+from mesh_storage.aio._postgres.transaction_setup import Pooler, begin_through, local_settings
+from mesh_storage.errors import InvalidInputError, MeshStorageError, UnavailableError
+
+TransactionT = TypeVar("TransactionT")
+
+
+class AsyncLender(Protocol[TransactionT]):
+    """The part of a connection pool that its transactions and their repositories use."""
+
+    server: Server
+    offline_engine: OfflineEngine
+    sessions: SessionFactory
+    listeners: ListenerTracker
+    pooler: Pooler | None
+    notifier: Notifier | None
+    last_commit: object
+    is_distributed: bool
+    shard_map: ShardMap | None
+    shard_map_expires_at: float
+    delivery_numbers: NumberReserve
+    workers: AsyncWorkerMonitor
+
+    async def acquire(
+        self, options: TransactionOptions, until: float | None = None, waiting: TransactionT | None = None
+    ) -> TransactionT: ...
+
+    async def release(self, transaction: TransactionT) -> None: ...
+
+
+class _NoConnection:
+    """Looks like an idle connection, and stands in for one until a lazy transaction's first statement."""
+
+    __slots__ = ()
+
+    pgconn = SimpleNamespace(transaction_status=IDLE)
+    is_shared = cancelled = has_session_state = has_written = False
+    aborted_by = interrupt = None
+
+
+NO_CONNECTION: Any = _NoConnection()
+
+
+class AsyncCheckout(Generic[TransactionT]):
+    """One loan of a pooled connection. A transaction replaces it when it moves to or from a replica."""
+
+    is_lost: bool = False
+    """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
+    lent_at: float = 0.0
+    """The time at which the connection was acquired. It is set only when telemetry is enabled."""
+
+    def __init__(
+        self, pool: AsyncLender[TransactionT], connection: AsyncServerConnection, options: TransactionOptions
+    ) -> None:
+        self.pool = pool
+        self.connection = connection
+        self.options = options
+        self.fall_back: Callable[[TransactionT, MeshStorageError], Awaitable[bool]] | None = None
+        """On a replica, a callback that tries to move a failed transaction to the primary, and says whether it has."""
+        needs_begin = (
+            not (options.read_only or options.autocommit)
+            or pool.pooler is not None
+            or (options.isolation is not None and options.has_snapshot)
+        )
+        self.begin_mode: BeginMode = PIPELINED if needs_begin else AUTOCOMMIT
+
+    def receive(self, connection: AsyncServerConnection) -> None:
+        """Take the connection for which a lazy transaction has waited."""
+        assert self.connection is NO_CONNECTION, "a checkout has one connection"
+        self.connection = connection
+
+    def report_loan(self, observer: PoolObserver, requested_at: float) -> None:
+        self.lent_at = observer.lent(requested_at)
+
+    def allow_fall_back(self, move: Callable[[TransactionT, MeshStorageError], Awaitable[bool]]) -> None:
+        assert self.options.read_only, "only a read can be repeated on the primary"
+        self.fall_back = move
+
+    def forbid_fall_back(self) -> None:
+        """Stay on the replica, because the block has ended, or the caller has seen rows of the snapshot."""
+        self.fall_back = None
+
+    async def discard_as_lost(self) -> None:
+        """Close the connection, and make the pool discard its older ones too."""
+        self.is_lost = True
+        await self.connection.discard()
+
+    def require_begin(self, mode: BeginMode = PIPELINED) -> None:
+        self.begin_mode = max(self.begin_mode, mode)
+
+    def omit_begin(self) -> None:
+        """Use autocommit mode, unless a listener or a pooler needs the BEGIN."""
+        if self.begin_mode is PIPELINED and self.pool.pooler is None:
+            self.begin_mode = AUTOCOMMIT
+
+    def require_no_snapshot(self) -> None:
+        """Raise `InvalidInputError` if the transaction may have taken its snapshot already.
+
+        Call this method before taking a lock, because an older snapshot would miss the previous lock holder's changes.
+        """
+        self.options.check_writable()
+        if self.options.has_snapshot and self.connection.pgconn.transaction_status != IDLE:
+            raise InvalidInputError(
+                "in a 'repeatable read' or 'serializable' unit of work, a call that replaces routes or deletes their "
+                "prefix must be the first call",
+                field="isolation",
+            )
+
+    async def check_out(self, listeners: Listeners, until: float | None) -> None:
+        """Prepare the transaction for listeners, and emit the checkout events in the caller's thread or task."""
+        connection = self.connection
+        events = connection.events
+        if listeners.on_checkout or events.needs_checkout:
+            deadline = connection.deadline
+            try:
+                begin = await self.build_begin_sql() if listeners.on_checkout else b""
+                connection.deadline = until or deadline
+                await call_sqlalchemy(partial(events.check_out, begin, needs_checkin=listeners.on_checkout))
+            except DRIVER_ERRORS as error:
+                raise translate(error) from error
+            connection.deadline = deadline
+            self.options = self.options.with_execution_options(events.sqlalchemy.get_execution_options())
+            if connection.pgconn.transaction_status != IDLE:
+                self.begin_mode = WITH_CHECKOUT
+        if listeners.on_transaction or self.begin_mode is WITH_CHECKOUT or listeners.by_event["engine_connect"]:
+            self.require_begin(WITH_EVENTS)
+            events.needs_checkout = True  # A listener may attach options or other listeners to the `Connection`.
+
+    async def prepare_begin(self) -> tuple[bytes, ...]:
+        """Return the commands that begin a transaction, or send them now if a pooler has to assign a server first."""
+        pooler = self.pool.pooler
+        statements = build_begin(self.options.isolation, read_only=self.options.read_only)
+        if pooler is not None or self.connection.deadline is not None:
+            statements += await local_settings(self.connection, pooler)
+        if pooler is None:
+            return statements
+        await begin_through(pooler, self.connection, statements)
+        return ()
+
+    async def begin_with_events(self) -> None:
+        connection = self.connection
+        pooler = self.pool.pooler
+        if self.begin_mode is WITH_CHECKOUT and connection.pgconn.transaction_status == IDLE:
+            await call_sqlalchemy(connection.events.check_out_again, await self.build_begin_sql())
+        if connection.pgconn.transaction_status == IDLE:
+            begin = await self.build_begin_sql()
+            await (connection.command(begin) if pooler is None else begin_through(pooler, connection, (begin,)))
+        if not connection.sqlalchemy.in_transaction():
+            await call_sqlalchemy(connection.events.begin)
+
+    async def build_begin_sql(self) -> bytes:
+        begin = build_begin(self.options.isolation, read_only=self.options.read_only)
+        return b"; ".join(begin + await local_settings(self.connection, self.pool.pooler))
+
+    async def share(self, begin: Callable[[], Awaitable[None]]) -> sqlalchemy.Connection:
+        """Share the connection. Transactions that SQLAlchemy starts later get the same BEGIN statement and settings."""
+        connection = self.connection
+        if connection.closed:  # SQLAlchemy would silently reconnect.
+            raise UnavailableError
+        connection.is_shared = True
+        wrapper = connection.sqlalchemy
+        if not connection.begin or not wrapper.in_transaction():
+            if (
+                self.options.read_only
+                and self.begin_mode is AUTOCOMMIT
+                and connection.pgconn.transaction_status != IDLE
+            ):
+                await connection.command(b"SET TRANSACTION READ ONLY")  # A listener's SQL has begun the transaction.
+            await begin()
+            connection.begin = await self.build_begin_sql()
+            if not wrapper.in_transaction():
+                await call_sqlalchemy(connection.events.begin)
+        return wrapper
+
+    async def end_reading(self) -> None:
+        """End a transaction that `share` began for a single read. Call this method through `perform`."""
+        self.connection.begin = b""
+        await call_sqlalchemy(self.connection.sqlalchemy.commit)
+
+    async def commit_with_events(self, sql: bytes) -> None:
+        """Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit."""
+        self.connection.commit_sql = sql
+        try:
+            await call_sqlalchemy(self.connection.sqlalchemy.commit)
+        finally:
+            self.connection.commit_sql = b"COMMIT"
+
+    async def roll_back(self) -> None:
+        connection = self.connection
+        if connection.sqlalchemy.get_transaction() is not None:
+            await call_sqlalchemy(connection.sqlalchemy.rollback)
+        if connection.pgconn.transaction_status not in (IDLE, LOST):
+            await connection.rollback()
+
+    def classify(self, error: Exception, statement: object) -> tuple[MeshStorageError, bool]:
+        """Translate the error of a statement, and also return whether it has lost the connection."""
+        connection = self.connection
+        failure, is_lost = classify_error(
+            error,
+            statement,
+            read_only=self.options.read_only,
+            connected=connection.pgconn.transaction_status != LOST,
+            silent=connection.silent,
+            timed_out=connection.is_overdue,
+            was_prepared=connection.failed_on_reuse is error,
+        )
+        connection.failed_on_reuse = None
+        if failure.sqlstate == IN_FAILED_TRANSACTION and connection.aborted_by is not None:
+            # The transaction was aborted by an earlier error that the caller caught. Report that original error,
+            # because it determines whether a retry can succeed.
+            failure = failed_before(connection.aborted_by)
+        if failure.sqlstate == NOT_SUPPORTED and connection.is_distributed is False:
+            # Citus may have rejected the statement, if the tables were distributed after this connection last checked.
+            # Clear the cached flag and allow a retry, which checks again whether the tables are distributed.
+            connection.is_distributed = None
+            failure.retryable = True
+        return failure, is_lost
