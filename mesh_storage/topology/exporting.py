@@ -14,9 +14,9 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh
 from mesh_storage.sync.storage import MeshStorage
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.topology import csv_format, graphml_writer, json_format
 from mesh_storage.topology.columns import ATTRIBUTES, quoted
 from mesh_storage.topology.files import Format, format_of
+from mesh_storage.topology.formats import csv_format, graphml_writer, json_format
 from mesh_storage.topology.limits import MAX_BYTES
 from mesh_storage.topology.records import Kind, Record, Topology
 

@@ -13,13 +13,13 @@ from typing import Literal, TypeAlias
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.labels import check_keys
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology import csv_format, graphml_reader, json_format, xlsx_format
 from mesh_storage.topology.columns import COLUMNS, quoted
+from mesh_storage.topology.formats import csv_format, graphml_reader, json_format, xlsx_format
+from mesh_storage.topology.formats.text_encoding import decode
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import CONVERT_TEXT, Topology, raise_problems, unreadable
 from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options, Table
-from mesh_storage.topology.text_encoding import decode
 
 Format: TypeAlias = Literal["csv", "json", "graphml"]
 InputFormat: TypeAlias = Literal["csv", "json", "graphml", "xlsx"]

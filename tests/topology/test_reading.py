@@ -191,7 +191,7 @@ def test_workbook_cell_limit_counts_all_sheets(tmp_path: Path, monkeypatch: pyte
     for title in "ab":
         workbook.create_sheet(title).append(["name", "ip_address"])
     workbook.save(tmp_path / "a.xlsx")
-    monkeypatch.setattr("mesh_storage.topology.xlsx_format._MAX_CELLS", 3)
+    monkeypatch.setattr("mesh_storage.topology.formats.xlsx_format._MAX_CELLS", 3)
     with pytest.raises(InvalidInputError, match="too many cells"):
         topology.read_file(tmp_path / "a.xlsx")
 

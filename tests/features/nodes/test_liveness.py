@@ -253,3 +253,15 @@ def test_lost_filter_rejects_other_types_and_foreign_cursors(storage: MeshStorag
         storage.nodes.count(lost="false")  # type: ignore[arg-type]
     with pytest.raises(InvalidInputError, match="after"):
         storage.nodes.page(lost=True, after=storage.nodes.page(lost=False, limit=1).next)
+
+
+def test_second_merge_keeps_a_node_from_being_marked_as_lost(storage, raw):
+    alive, silent = ids = add(storage, 2)
+    storage.node_states.merge(alive, {"load": 1})
+    silence(raw, ids)
+    with storage.begin() as uow:
+        uow.node_states.merge(alive, {"load": 1})
+    assert lost(storage) == [silent]
+    silence(raw, [alive])
+    storage.node_states.merge(alive, {"load": 1})  # A direct call may use the statement of a batch.
+    assert lost(storage) == []

@@ -12,8 +12,9 @@ from zipfile import ZipFile
 
 from mesh_storage._util.extras import describe_extra
 from mesh_storage.errors import ConfigurationError, InvalidInputError
-from mesh_storage.topology import csv_format, grids
+from mesh_storage.topology import grids
 from mesh_storage.topology.columns import list_examples, quoted
+from mesh_storage.topology.formats import csv_format
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import Topology, unreadable
 from mesh_storage.topology.tables import EMPTY, Options, Table, is_blank

@@ -11,9 +11,9 @@ from typing import Any
 from xml.parsers import expat
 
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.topology import json_format
 from mesh_storage.topology.columns import COLUMNS, quoted
-from mesh_storage.topology.graphml_writer import MESHES, NULLS
+from mesh_storage.topology.formats import json_format
+from mesh_storage.topology.formats.graphml_writer import MESHES, NULLS
 from mesh_storage.topology.limits import check_value_count
 from mesh_storage.topology.records import Kind, Problem, Topology, unreadable
 from mesh_storage.topology.tables import Layout, Options, Row, Table, drain, sample_columns
