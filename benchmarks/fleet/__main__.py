@@ -86,26 +86,91 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.fleet", description=__doc__)
     add = parser.add_argument
     add("--nodes", type=int, nargs="+", default=[], metavar="N", help="run these sizes instead of searching")
-    add("--until-held", action="store_true", help="skip the remaining --nodes once a size holds")
-    add("--repeat", type=int, default=1, metavar="N", help="a size holds only if N runs in a row do (%(default)s)")
-    add("--features", nargs="+", choices=FEATURES, default=[], help="turn on these features together")
-    add("--http", type=int, default=0, metavar="N", help="serve the nodes over HTTP from N uvicorn processes")
-    add("--websockets", action="store_true", help="with --http, run the service of docs/websockets.md")
-    add("--latency", type=float, default=0, metavar="MS", help="add this time to each round trip to the database")
+    add(
+        "--until-held",
+        action="store_true",
+        help="skip the remaining --nodes once a size holds, so list them in descending order",
+    )
+    add(
+        "--repeat",
+        type=int,
+        default=1,
+        metavar="N",
+        help="a size holds only if N runs in a row do (%(default)s); --json records the last run, with its number as"
+        " `repeats`",
+    )
+    add(
+        "--features",
+        nargs="+",
+        choices=FEATURES,
+        default=[],
+        help="turn on these features together, and skip the broadcast; sentry uses Sentry's default integrations "
+        "without tracing, and tenants creates a role, so it excludes --url",
+    )
+    add(
+        "--http",
+        type=int,
+        default=0,
+        metavar="N",
+        help="serve the nodes over HTTP from N uvicorn processes, and skip the broadcast",
+    )
+    add(
+        "--websockets",
+        action="store_true",
+        help="with --http, run the service of docs/websockets.md; needs the feature tokens",
+    )
+    add("--latency", type=float, default=0, metavar="MS", help="add this time to each round trip to the bundled server")
     add("--service", nargs="+", choices=SERVICES, default=["library"], help="the services to run (library)")
     add("--seconds", type=int, help="the duration of a run (60, or 120 for an overload or a roll, or 1200 for a soak)")
-    add("--processes", type=int, default=1, help="the number of client processes (%(default)s)")
+    add(
+        "--processes",
+        type=int,
+        default=1,
+        help="the number of client processes (%(default)s), which share the nodes and the traffic",
+    )
     add("--key", action="store_true", help="send the commands with an ordering key")
-    add("--url", help="create and drop a scratch database on this server, instead of starting a bundled server")
-    add("--workers", type=int, nargs="+", metavar="N", help="start Citus clusters of these sizes (0: a single server)")
-    add("--direct", action="store_true", help="connect the service directly to the Citus workers")
+    add(
+        "--url",
+        help="create and drop a scratch database on this server, instead of starting a bundled server; the role "
+        "needs CREATEDB; existing data is not changed, but the load slows down the server's other clients",
+    )
+    add(
+        "--workers",
+        type=int,
+        nargs="+",
+        metavar="N",
+        help="start Citus clusters of these sizes (0: a single server), and report the CPU per event",
+    )
+    add("--direct", action="store_true", help="connect the service directly to the Citus workers (citus_direct)")
     add("--json", type=Path, metavar="FILE", help="merge the result of each run into FILE")
     add = parser.add_mutually_exclusive_group().add_argument
     add("--page", type=Path, metavar="FILE", help="only update the tables in FILE, and the SVG next to it, from --json")
-    add("--soak", action="store_true", help="restart each HTTP process and then the server during the run")
-    add("--overload", type=float, metavar="FACTOR", help="multiply the event rate in the second quarter of the run")
-    add("--kill-worker", action="store_true", help="kill a Citus worker for the second third of the run")
-    add("--rebalance", action="store_true", help="add a Citus worker, move shards to it, and then kill another worker")
+    add(
+        "--soak",
+        action="store_true",
+        help="restart each HTTP process and then the server during the run; without --http, restart the server "
+        "halfway, and call through with_options(within=30); print latency and memory every minute, and exit "
+        "with status 1 if a command was lost or acknowledged twice",
+    )
+    add(
+        "--overload",
+        type=float,
+        metavar="FACTOR",
+        help="multiply the event rate in the second quarter of the run; print errors, memory and latency every 5 s, "
+        "and the time until every second is again within the limits",
+    )
+    add(
+        "--kill-worker",
+        action="store_true",
+        help="kill a Citus worker for the second third of the run; exit with status 1 if data was lost, or if a node"
+        " on another worker saw an error",
+    )
+    add(
+        "--rebalance",
+        action="store_true",
+        help="add a Citus worker, move shards to it, and then kill another worker; exit with status 1 if data was "
+        "lost, duplicated or reordered",
+    )
     add(
         "--roll",
         nargs="?",

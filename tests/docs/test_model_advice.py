@@ -1,5 +1,6 @@
 """Each limit that the manual states for models exists, and its advice avoids it."""
 
+import copy
 import re
 from decimal import Decimal
 from enum import Enum
@@ -7,12 +8,14 @@ from uuid import UUID, uuid4
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import MACADDR
 from sqlalchemy.ext.orderinglist import ordering_list
 from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
 
-from mesh_storage import ConflictError, InvalidInputError, Mesh, Node, Route
+from mesh_storage import ConflictError, InvalidInputError, Mesh, MeshStorageError, Node, Route
 from tests.docs.conftest import run
 from tests.docs.test_documents import BLOCKS
+from tests.support.helpers import node
 
 
 @pytest.fixture
@@ -214,3 +217,114 @@ def test_session_needs_tracking_for_an_in_place_change_of_an_array(storage, defi
         sample.assigned = ["a"]
     sample = storage.repository(model).get(1)
     assert (sample.changed, sample.assigned) == (["a"] if track_changes else [], ["a"])
+
+
+def test_increased_version_fails_alone_and_overwrites_one_other_write(storage, define):
+    version = mapped_column(sa.Integer)
+    model = define("racks", name=mapped_column(sa.Text), version=version, __mapper_args__={"version_id_col": version})
+    racks = storage.repository(model)
+    rack = racks.add(model(id=1))
+    rack.name = "mine"
+    rack.version += 1
+    with pytest.raises(ConflictError):
+        racks.update(rack)
+    racks.update_many(model.id == 1, values={"name": "theirs"})
+    racks.update(rack)
+    with storage.begin(track_changes=True) as uow:
+        tracked = uow.repository(model).get(1)
+        tracked.version += 1
+    assert (racks.get(1).name, racks.get(1).version) == ("mine", 4)
+
+
+def copy_columns(mesh):
+    return Mesh(**{mapped.key: getattr(mesh, mapped.key) for mapped in sa.inspect(Mesh).column_attrs})
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, copy_columns])
+def test_merged_mesh_needs_its_join_key_again(storage, duplicate):
+    key = storage.meshes.add(Mesh(name="office", allow_join=True)).id
+    storage.meshes.set_join_key(key, "secret")
+    mesh = duplicate(storage.meshes.get(key))
+    storage.meshes.delete(key)
+    with storage.begin() as uow:
+        uow.session.merge(mesh)
+    assert storage.meshes.admits(key, "secret") == storage.meshes.admits(key) == (duplicate is not copy_columns)
+    storage.meshes.set_join_key(key, "secret")
+    assert (storage.meshes.admits(key, "secret"), storage.meshes.admits(key)) == (True, False)
+
+
+BACKREF = """
+from sqlalchemy import ForeignKey
+from sqlalchemy.orm import configure_mappers, mapped_column, relationship
+from mesh_storage.models import Base, Node
+
+class Alert(Base):
+    __tablename__ = "alerts"
+    node_id = mapped_column(ForeignKey(Node.id), primary_key=True)
+    node = relationship(Node, backref="alerts")
+
+print(hasattr(Node(name="a", ip_address="::1"), "alerts"))
+configure_mappers()
+print(Node(name="a", ip_address="::1").alerts)
+"""
+
+
+def test_backref_is_missing_until_the_mappers_are_configured(tmp_path):
+    assert run("python", "-c", BACKREF, cwd=tmp_path) == (0, "False\n[]\n")
+
+
+@pytest.mark.parametrize(
+    ("adder", "latency", "digits"), [("routes", 12.3, 50), ("routes", Decimal("12.3"), 3), ("session", 12.3, 3)]
+)
+def test_repository_stores_the_binary_value_of_a_float(storage, raw, adder, latency, digits):
+    source, target = storage.nodes.add_many([node("a"), node("b")])
+    with storage.begin() as uow:
+        getattr(uow, adder).add(Route(source_node_id=source.id, target_node_id=target.id, latency_ms=latency))
+    stored, is_found = raw.execute("SELECT route_latency, route_latency <= 12.3 FROM routes").fetchone()
+    assert (len(stored.as_tuple().digits), is_found) == (digits, digits == 3)
+
+
+def test_numeric_rejects_a_fraction_only_with_a_scale(storage, define):
+    model = define("prices", rounded=mapped_column(sa.Numeric(10)), exact=mapped_column(sa.Numeric(10, 0)))
+    prices = storage.repository(model)
+    prices.add(model(id=1, rounded=Decimal("1.5")))
+    assert prices.get(1).rounded == 2
+    with pytest.raises(InvalidInputError):
+        prices.add(model(id=2, exact=Decimal("1.5")))
+
+
+def test_get_many_returns_a_row_under_its_normalized_key(storage, define):
+    model = define("cards", id=mapped_column(MACADDR, primary_key=True))
+    storage.repository(model).add(model(id="08-00-2B-01-02-03"))
+    assert [*storage.repository(model).get_many(["08-00-2B-01-02-03"])] == ["08:00:2b:01:02:03"]
+
+
+class Digits(sa.TypeDecorator):
+    impl = sa.Integer
+    cache_ok = True
+
+    def process_bind_param(self, value, _dialect):
+        return int(value)
+
+
+def test_rejected_criterion_aborts_a_call_through_a_session_unless_it_has_a_savepoint(storage, define):
+    model = define("codes", code=mapped_column(Digits))
+    with storage.unit_of_work(track_changes=True) as uow:
+        codes = uow.repository(model)
+        with pytest.raises(MeshStorageError), uow.savepoint():
+            codes.list(model.code == "letters")
+        assert codes.count() == 0
+        with pytest.raises(MeshStorageError):
+            codes.list(model.code == "letters")
+        with pytest.raises(MeshStorageError, match="aborted"):
+            codes.count()
+
+
+def test_refresh_unloads_a_relationship_unless_it_is_named(uow):
+    key = uow.nodes.add(node(mesh_id=uow.meshes.add(Mesh(name="office")).id)).id
+    member = uow.nodes.get(key, load=[Node.mesh])
+    uow.session.add(member)
+    uow.session.refresh(member)
+    assert "mesh" in sa.inspect(member).unloaded
+    uow.session.refresh(member, ["mesh"])
+    assert vars(member)["mesh"].name == "office"

@@ -14,6 +14,7 @@ from benchmarks.harness.report import Report
 from mesh_storage import MeshStorage, Node, NotFoundError
 from mesh_storage.models.aggregates import AGGREGATES
 from tests.docs.conftest import DOCS
+from tests.support.helpers import message
 
 TEXT = readme.README.read_text(encoding="utf-8")
 LINK = re.compile(r"\]\(([^)]+)\)")
@@ -73,3 +74,15 @@ def test_readme_describes_the_calls_that_repositories_share(mesh_storage: MeshSt
 def test_front_page_links_to_every_page() -> None:
     linked = set(LINK.findall((DOCS / "README.md").read_text(encoding="utf-8")))
     assert {path.name for path in DOCS.glob("*.md")} - linked == {"README.md"}
+
+
+def test_details_of_the_figures_match_recorded_results():
+    text = readme.PERFORMANCE.read_text(encoding="utf-8")
+    assert readme.update_performance(text, Report.from_json(readme.RESULTS.read_text(encoding="utf-8"))) == text
+
+
+def test_maintain_deletes_an_old_stored_message_but_keeps_a_queued_one(storage):
+    storage.messages.store(stored := message("stored", timestamp=1))
+    storage.messages.send(queued := message("queued", timestamp=1))
+    storage.maintain(messages_older_than=86400)
+    assert [*storage.messages.get_many([stored.id, queued.id])] == [queued.id]

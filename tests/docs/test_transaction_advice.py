@@ -1,10 +1,11 @@
 """Each difference from a Session that the manual states for a unit of work exists, and its advice avoids it."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from sqlalchemy import func, select
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_object_session
 
 from mesh_storage import MeshStorageError, Node, UnavailableError
@@ -109,13 +110,13 @@ def test_close_discards_only_the_changes_that_are_not_flushed(storage):
     assert [stored.name for stored in storage.nodes.list()] == ["flushed"]
 
 
-def test_close_inside_a_savepoint_discards_flushed_rows(storage):
+def test_close_inside_a_savepoint_keeps_flushed_rows(storage):
     with storage.begin() as uow:
         uow.nodes.add(node("before"))
         with uow.savepoint(), uow.session as session:
             session.add(node("inside"))
             session.flush()
-    assert [stored.name for stored in storage.nodes.list()] == ["before"]
+    assert [stored.name for stored in storage.nodes.list()] == ["before", "inside"]
 
 
 def test_tracked_object_has_an_async_session_once_that_was_accessed(storage, mesh_storage_url):
@@ -127,3 +128,13 @@ def test_tracked_object_has_an_async_session_once_that_was_accessed(storage, mes
         assert uow.session is async_object_session(tracked)
 
     run_async(mesh_storage_url, work, track_changes=True)
+
+
+@pytest.mark.parametrize(("has_own_block", "expected"), [(False, 0), (True, 1)])
+def test_error_of_a_bulk_method_must_be_caught_around_a_savepoint(storage, has_own_block, expected):
+    with storage.begin() as uow, uow.savepoint():
+        uow.session.add(node("a"))
+        uow.session.flush()
+        with suppress(IntegrityError), uow.savepoint() if has_own_block else nullcontext():
+            uow.session.bulk_insert_mappings(Node, [{"name": "a", "ip_address": "::1"}])
+    assert storage.nodes.count() == expected

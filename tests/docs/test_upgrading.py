@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
@@ -23,7 +24,7 @@ def run_check(connection: Connection, heading: str) -> list[tuple[object, ...]]:
 
 
 def find_statement(heading, number):
-    pages = (DOCS / "upgrading.md").read_text() + (DOCS / "errors.md").read_text()
+    pages = "".join((DOCS / name).read_text() for name in ("upgrading.md", "upgrading-older.md", "errors.md"))
     section = pages.split(f"### {heading}\n")[1]
     return section.split("```text\n")[number].partition("```")[0]
 
@@ -242,3 +243,9 @@ def test_log_search_finds_a_partial_commit_and_a_new_sync_clears_the_key(mesh_st
     assert stored == [damage, "1 lab ''"]
     assert "MissingGreenlet" in said
     assert ("PendingRollbackError" in said) == bool(version)
+
+
+def test_links_of_earlier_releases_still_lead_to_the_older_notes():
+    headings = re.findall(r"^##+ (.*)", (DOCS / "upgrading-older.md").read_text(), re.MULTILINE)
+    links = re.findall(r'<a id="(.*)"></a>\[(.*)\]\(upgrading-older.md#\1\)', (DOCS / "upgrading.md").read_text())
+    assert [title for _, title in links] == headings != []

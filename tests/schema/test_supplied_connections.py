@@ -3,7 +3,9 @@
 import asyncio
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -13,6 +15,7 @@ from alembic.config import Config
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from mesh_storage import MeshStorage, StorageTimeoutError, backup, schema
+from mesh_storage.schema.migrations import runner
 from tests.support.schema_helpers import rows
 
 
@@ -208,3 +211,28 @@ def test_upgrade_waits_for_the_open_upgrade_of_the_same_tables(url, search_path)
         with pytest.raises(StorageTimeoutError, match="another process has been migrating"):
             upgrade(second)
         command.current(library_config(connection=second))
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_pause_between_retries_leaves_the_event_loop_free_only_in_a_thread(empty_url, tmp_path, monkeypatch, in_thread):
+    def pause(_seconds):
+        blocked_loops.append(asyncio._get_running_loop())
+        service.rollback()
+
+    def migrate(**attributes):
+        command.upgrade(application_config(tmp_path, **attributes), "head")
+
+    async def main():
+        if in_thread:
+            await asyncio.to_thread(migrate, url=empty_url)
+            return
+        async with create_async_engine(engine_of(empty_url).url, poolclass=sa.NullPool).connect() as connection:
+            await connection.run_sync(lambda bind: migrate(connection=bind))
+
+    blocked_loops = []
+    schema.upgrade(empty_url, "0014")
+    monkeypatch.setattr(runner, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pause))
+    with psycopg.connect(empty_url) as service:
+        service.execute("SELECT FROM nodes, mesh_state, mesh_messages, mesh_changes")
+        asyncio.run(main())
+    assert {loop is None for loop in blocked_loops} == {in_thread}
