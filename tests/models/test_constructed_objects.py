@@ -198,3 +198,12 @@ print(len(Rack(slots=[Slot()]).slots))
 
 def test_object_is_constructed_before_all_models_are_imported():
     assert python(UNFINISHED_MODELS) == "1"
+
+
+def test_flush_with_a_deletion_accepts_a_key_that_a_listener_has_yet_to_convert(storage):
+    node = build(Node, id=[NODE])
+    with storage.begin() as uow, listening("before_flush", lambda *_: setattr(node, "id", NODE), uow.session):
+        uow.session.delete(uow.session.get(Node, SOURCE))
+        uow.session.add(node)
+        uow.session.flush()
+    assert [stored.id for stored in storage.nodes.list()] == [NODE, TARGET]

@@ -665,3 +665,13 @@ def test_session_may_be_used_again_after_it_was_closed_in_a_savepoint(run):
         item.key = "renamed"
 
     assert run(work) == {"renamed"}
+
+
+def test_rollback_with_an_open_begin_nested_causes_no_later_warning(run):
+    async def work(uow):
+        await put(uow, "undone")
+        await call(uow, lambda session: session.begin_nested())
+        await done(uow.rollback())
+        await put(uow, "order")
+
+    assert run(work) == {"order"}
