@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
-from mesh_storage import MeshStorage, Message, schema
+from mesh_storage import MeshStorage, Message, Node, schema
 from tests.docs.conftest import DOCS, run
 from tests.support.schema_helpers import Connection
 from tools.archives import RELEASES, extract_commit
@@ -249,3 +249,40 @@ def test_links_of_earlier_releases_still_lead_to_the_older_notes():
     headings = re.findall(r"^##+ (.*)", (DOCS / "upgrading-older.md").read_text(), re.MULTILINE)
     links = re.findall(r'<a id="(.*)"></a>\[(.*)\]\(upgrading-older.md#\1\)', (DOCS / "upgrading.md").read_text())
     assert [title for _, title in links] == headings != []
+
+
+COPY_REPLACE_AND_CLOSE = """
+from mesh_storage import Mesh, MeshStorage, Node
+
+with MeshStorage.open("memory:") as source, MeshStorage.open() as storage:
+    office = source.meshes.add(Mesh(name="office", allow_join=True))
+    source.meshes.set_join_key(office.id, "secret")
+    storage.meshes.put(source.meshes.get(office.id), by=[Mesh.name])
+    with storage.begin() as uow:
+        old = uow.session.get(Node, uow.nodes.get_by_name("gw-1").id)
+        uow.session.delete(old)
+        uow.session.add(Node(id=old.id, name="gw-1", ip_address="::1", public_key="new"))
+    with storage.begin() as uow, uow.savepoint(), uow.session as session:
+        session.add(Node(name="gw-2", ip_address="::2", public_key="added"))
+        session.flush()
+"""
+
+
+@pytest.mark.heavy
+def test_steps_from_0_10_2_repair_a_join_key_a_replaced_row_and_a_savepoint(storage, mesh_storage_url, raw, tmp_path):
+    def run_program(directory):
+        status, said = run("python", "-c", COPY_REPLACE_AND_CLOSE, cwd=directory, MESH_STORAGE_URL=mesh_storage_url)
+        assert status == 0, said
+        return [node.public_key for node in storage.nodes.list(order_by="name")]
+
+    storage.nodes.add(Node(name="gw-1", ip_address="::1", public_key="revoked"))
+    (previous := tmp_path / "previous").mkdir()
+    extract_commit(RELEASES["0.10.2"][0], previous)
+    assert run_program(previous) == ["revoked"]
+    assert run_program(tmp_path) == ["new", "added"]
+
+    ((mesh_id, _),) = run_check(raw, "Meshes that lost their join key")
+    assert storage.meshes.admits(mesh_id, "a guess")
+    storage.meshes.set_join_key(mesh_id, "secret")
+    assert not storage.meshes.admits(mesh_id, "a guess")
+    assert run_check(raw, "Meshes that lost their join key") == []
