@@ -69,6 +69,9 @@ def test_readme_describes_the_calls_that_repositories_share(mesh_storage: MeshSt
         with pytest.raises(NotFoundError):
             repository.get(key)
         assert hasattr(repository, "delete") != is_log
+        if not is_log:
+            with pytest.raises(NotFoundError):
+                repository.delete(key)
 
 
 def test_front_page_links_to_every_page() -> None:
