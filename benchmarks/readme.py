@@ -63,13 +63,14 @@ def _format_figures(report: Report) -> str:
     )
 
 
-def _format_advice(fleets: Sequence[Result]) -> str:
+def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     sockets = _find_capacity(fleets, "mesh_storage, WebSocket + tokens + metrics")
     polls = _find_capacity(fleets, "mesh_storage, HTTP + tokens + metrics")
     return (
         "**The library is [slower than handwritten SQL](docs/performance.md) for single calls in a unit of work, and "
         f"for bulk work.** Plan for **{sockets.plan.nodes * UTILIZATION:,.0f} nodes per process** over WebSockets, or "
-        f"{polls.plan.nodes * UTILIZATION:,.0f} over HTTP, under the conditions in [Scaling](docs/scaling.md)."
+        f"{polls.plan.nodes * UTILIZATION:,.0f} over HTTP, based on [runs](docs/scaling.md) of {sockets.version}. "
+        f"In all measurements, the client and PostgreSQL shared {report.machine['CPUs']} cores, so measure your own."
     )
 
 
@@ -83,7 +84,7 @@ def _replace_section(text: str, *tables: str, paragraph: str) -> str:
 
 def update_readme(text: str, report: Report, fleets: Sequence[Result]) -> str:
     """Return the text of the README with new figures."""
-    return _replace_section(text, _format_figures(report), paragraph=_format_advice(fleets))
+    return _replace_section(text, _format_figures(report), paragraph=_format_advice(report, fleets))
 
 
 def update_performance(text: str, report: Report) -> str:

@@ -675,3 +675,16 @@ def test_rollback_with_an_open_begin_nested_causes_no_later_warning(run):
         await put(uow, "order")
 
     assert run(work) == {"order"}
+
+
+def test_override_of_close_gets_its_arguments_and_runs_at_once_in_a_savepoint(opened, storage):
+    class FlushingSession(Session):
+        def close(self, *, flush=False):
+            if flush:
+                self.flush()
+            super().close()
+
+    with MeshStorage.open(opened[1], session_class=FlushingSession) as custom, custom.begin() as uow, uow.savepoint():
+        uow.session.add(Item(key="item"))
+        uow.session.close(flush=True)
+    assert stored(storage) == {"item"}
