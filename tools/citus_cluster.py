@@ -30,12 +30,15 @@ PARAMETERS = {
     "listen_addresses": HOST,
     "unix_socket_directories": "",
     "shared_preload_libraries": "citus",
+    "log_lock_waits": "on",
     "wal_level": "logical",
     "max_connections": "300",
     "max_worker_processes": "32",
     "citus.node_conninfo": "sslmode=disable",
     "citus.local_hostname": HOST,
 }
+LOGS: dict[Address, Path] = {}
+"""The log file of each server that this process has started. It is removed with its cluster."""
 _NODES = "SELECT nodename, nodeport FROM pg_dist_node WHERE noderole = 'primary' ORDER BY groupid"
 
 
@@ -75,6 +78,7 @@ class LocalServer:
     def start(self) -> None:
         """Start the server, or restart it after `kill`, and wait until it accepts connections."""
         self._process = self._spawn("postgres")
+        LOGS[self.address] = self.log
         deadline = time.monotonic() + TIMEOUT_S
         while not is_ready(self._data):
             if self._process.poll() is not None or time.monotonic() > deadline:
