@@ -30,7 +30,7 @@ os.wait()
 
 
 @needs_posix("fork")
-def test_child_creates_an_id_after_a_fork_beside_a_creating_thread():
+def test_child_creates_an_id_after_a_fork_while_a_thread_creates_one():
     assert python(FORK_BESIDE_NEW_ID).startswith("child_")
 
 

@@ -1,4 +1,4 @@
-"""Migrations on supplied connections take turns, never wait for themselves, and report a busy table."""
+"""Migrations on supplied connections run one at a time, never wait for themselves, and report a busy table."""
 
 import asyncio
 import subprocess

@@ -352,7 +352,7 @@ def test_error_of_with_session_may_be_caught_in_a_savepoint_without_writes(run, 
         ("return", True),
     ],
 )
-def test_close_discards_a_begin_nested_that_nobody_has_committed(run, ending, in_savepoint):
+def test_close_discards_a_begin_nested_that_was_not_committed(run, ending, in_savepoint):
     def save(session):
         with suppress(AbandonError, IntegrityError), session:
             savepoint = session.begin_nested()
