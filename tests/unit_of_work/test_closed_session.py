@@ -325,7 +325,7 @@ def test_error_may_leave_with_session_and_its_savepoint(run, kind, how):
         await call(uow, flush("item"))
 
     # When the session closes, it cannot know that the error will also leave the block of `begin_nested`.
-    assert run(work, warns=kind == "begin_nested" and how != "flush") == {"order", "item"}
+    assert run(work, warns=kind == "begin_nested") == {"order", "item"}
 
 
 @each_block
@@ -370,9 +370,7 @@ def test_close_discards_a_begin_nested_that_was_not_committed(run, ending, in_sa
             await call(uow, save)
         await put(uow, "receipt")
 
-    assert run(work, warns=ending in ("raise", "return")) == {"order", "receipt"} | (
-        {"item"} if ending == "commit" else set()
-    )
+    assert run(work, warns=ending != "commit") == {"order", "receipt"} | ({"item"} if ending == "commit" else set())
 
 
 @each_block
