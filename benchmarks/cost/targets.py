@@ -38,7 +38,7 @@ TARGETS = {
     "append log entry": Target(3, 2, 1.05),
     "read 100 log entries": Target(2, 1, 1.05),
     "look up route": Target(1, 1, 0.6),
-    "get node": Target(1, 1, 0.62),
+    "get node": Target(1, 1, 0.609),
     "get and update node": Target(4, 3, 1.85),
     "claim and ack (direct)": Target(3, 2, 1.55),
     "page of 50 devices": Target(1, 1, 2.45),
