@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 import pytest
 from sqlalchemy import ForeignKey, Text, event, insert, select, text
 from sqlalchemy.exc import IntegrityError, InvalidRequestError
-from sqlalchemy.orm import DeclarativeBase, Session, close_all_sessions, mapped_column, scoped_session
+from sqlalchemy.orm import DeclarativeBase, Session, close_all_sessions, mapped_column, scoped_session, sessionmaker
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage import MeshStorage, MeshStorageError, Message, Node, Settings, StateEntry
@@ -683,6 +683,36 @@ def test_override_of_close_gets_its_arguments_and_runs_at_once_in_a_savepoint(op
             super().close()
 
     with MeshStorage.open(opened[1], session_class=FlushingSession) as custom, custom.begin() as uow, uow.savepoint():
+        uow.session.add(Item(key="item"))
+        uow.session.close(flush=True)
+    assert stored(storage) == {"item"}
+
+
+class Flushing:
+    def close(self, *, flush=False):
+        if flush:
+            self.flush()
+        super().close()
+
+
+class WithMixin(Flushing, Session):
+    pass
+
+
+class WithOverride(Session):
+    def close(self, *, flush=False):
+        if flush:
+            self.flush()
+        super().close()
+
+
+@pytest.mark.parametrize(
+    "session_class",
+    [WithMixin, type("Child", (WithOverride,), {}), sessionmaker(class_=WithOverride)],
+    ids=["mixin", "subclass", "sessionmaker"],
+)
+def test_inherited_override_of_close_runs_and_keeps_the_writes_of_a_savepoint(opened, storage, session_class):
+    with MeshStorage.open(opened[1], session_class=session_class) as custom, custom.begin() as uow, uow.savepoint():
         uow.session.add(Item(key="item"))
         uow.session.close(flush=True)
     assert stored(storage) == {"item"}
