@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import notify
-from benchmarks.fleet.page import UTILIZATION, find_largest_held
-from benchmarks.fleet.report import Result, group_by_series, load
+from benchmarks.fleet.page import find_planned_fleets
+from benchmarks.fleet.report import Result, load
 from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
 from benchmarks.page import RESULTS, format_throughput
@@ -29,11 +29,11 @@ _SECTION = re.compile(rf"(?<={re.escape(_MARKER)}).*?(?=<!-- end -->)", re.DOTAL
 _LINE_LENGTH = 120
 
 
-def _find_capacity(fleets: Sequence[Result], series: str) -> Result:
-    held = find_largest_held(group_by_series(fleets).get(series, []))
-    if held is None:
-        raise MissingResultError(series)
-    return held
+def _find_planned_nodes(fleets: Sequence[Result], transport: str) -> int:
+    soak = find_planned_fleets(fleets).get(transport)
+    if soak is None:
+        raise MissingResultError(f"a soak over {transport} that recovers from its restarts")
+    return soak.plan.nodes // soak.plan.http
 
 
 def _format_figures(report: Report) -> str:
@@ -64,13 +64,14 @@ def _format_figures(report: Report) -> str:
 
 
 def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
-    sockets = _find_capacity(fleets, "mesh_storage, WebSocket + tokens + metrics")
-    polls = _find_capacity(fleets, "mesh_storage, HTTP + tokens + metrics")
+    sockets = _find_planned_nodes(fleets, "WebSocket")
+    polls = _find_planned_nodes(fleets, "HTTP")
     return (
         "**The library is [slower than handwritten SQL](docs/performance.md) for single calls in a unit of work, and "
-        f"for bulk work.** Plan for **{sockets.plan.nodes * UTILIZATION:,.0f} nodes per process** over WebSockets, or "
-        f"{polls.plan.nodes * UTILIZATION:,.0f} over HTTP, based on [runs](docs/scaling.md) of {sockets.version}. "
-        f"In all measurements, the client and PostgreSQL shared {report.machine['CPUs']} cores, so measure your own."
+        f"for bulk work.** Plan for **{sockets:,} nodes per process** over WebSockets, or {polls:,} over HTTP. When a "
+        "process or the database [restarts](docs/scaling.md), expect commands and heartbeats to be late for up to a "
+        "minute, but no command to be lost. In all measurements, the client and PostgreSQL shared "
+        f"{report.machine['CPUs']} cores ({report.machine['Processor']}), so measure your own."
     )
 
 

@@ -79,7 +79,7 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, repeats: 
         report.save(given.json, result)
     if violations := result.find_violations():
         sys.exit("; ".join(violations))
-    return result.holds
+    return result.passes
 
 
 def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -89,7 +89,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--until-held",
         action="store_true",
-        help="skip the remaining --nodes once a size holds, so list them in descending order",
+        help="skip the remaining --nodes once a size holds or, with --soak, recovers; list them in descending order",
     )
     add(
         "--repeat",

@@ -10,39 +10,59 @@ from benchmarks.harness import markdown
 from mesh_storage import Settings
 
 _EXAMPLE_NODES = 100_000
-UTILIZATION = 0.6
+_DATABASE_UTILIZATION = 0.6
 _MISSING = "not measured"
 
 
 def update_page(page: str, results: Sequence[Result]) -> str:
     """Return the text of a page with new tables."""
     steady = [result for result in results if not result.plan.soak]
-    series = group_by_series([result for result in steady if _is_planning_run(result)])
-    bases = [*filter(None, map(find_largest_held, series.values()))]
+    bases = _find_largest_of_each([run for run in steady if run.plan.http == 1])
+    planned = find_planned_fleets(results)
     tables = {
-        "planning": _format_planning(bases),
-        "example": _format_example([run for run in bases if not run.plan.latency_ms]),
+        "planning": _format_planning([*planned.values()]),
+        "one process": _format_one_process(bases),
+        "example": _format_example([run for run in bases if not run.plan.latency_ms], planned),
         "capacity": _format_capacity(steady),
         "soak": _format_soaks([result for result in results if result.plan.soak]),
     }
     return markdown.replace_tables(page, tables)
 
 
-def _is_planning_run(result: Result) -> bool:
-    plan = result.plan
-    return plan.http == 1 and plan.features == ("tokens", "metrics") and not plan.key
+def find_planned_fleets(results: Sequence[Result]) -> dict[str, Result]:
+    """Return the largest soak that recovered from its restarts, for each transport."""
+    soaks = [run for run in results if run.plan.soak and run.plan.http and not run.plan.latency_ms]
+    return {run.plan.transport: run for run in _find_largest_of_each(soaks)}
+
+
+def _find_largest_of_each(results: Sequence[Result]) -> list[Result]:
+    """Return the largest fleet of each series that has the features of the manual's services."""
+    series = group_by_series(
+        [run for run in results if run.plan.features == ("tokens", "metrics") and not run.plan.key]
+    )
+    return [*filter(None, map(_find_largest_passed, series.values()))]
 
 
 def _find_smallest_failed(runs: Sequence[Result]) -> float:
-    return min((run.plan.nodes for run in runs if not run.holds), default=math.inf)
+    return min((run.plan.nodes for run in runs if not run.passes), default=math.inf)
 
 
-def find_largest_held(runs: Sequence[Result]) -> Result | None:
+def _find_largest_passed(runs: Sequence[Result]) -> Result | None:
     failed = _find_smallest_failed(runs)  # A lucky run above a size that failed does not raise the capacity.
     return max((run for run in runs if run.plan.nodes < failed), key=lambda run: run.plan.nodes, default=None)
 
 
-def _format_planning(runs: Sequence[Result]) -> str:
+def _format_planning(soaks: Sequence[Result]) -> str:
+    head = ["Transport", "Nodes per process", "Processes", "Peak memory of all processes", "Slowest recovery"]
+    rows = []
+    for soak in soaks:
+        plan = soak.plan
+        row = [plan.transport, f"{plan.nodes // plan.http:,}", str(plan.http), f"{soak.rss >> 20:,} MiB"]
+        rows.append([*row, f"{max(filter(None, soak.recoveries), default=0)} s"])
+    return markdown.table(head, rows or [[_MISSING] * len(head)])
+
+
+def _format_one_process(runs: Sequence[Result]) -> str:
     head = ["Transport", "Nodes", "Service CPU", "Database CPU", "Memory", "Per node", "All nodes reconnect in"]
     rows = []
     for run in runs:
@@ -54,15 +74,17 @@ def _format_planning(runs: Sequence[Result]) -> str:
     return markdown.table(head, rows or [[_MISSING] * len(head)])
 
 
-def _format_example(runs: Sequence[Result]) -> str:
+def _format_example(runs: Sequence[Result], planned: dict[str, Result]) -> str:
     head = ["Transport", "Processes, with a core each", "Their memory", "Database cores", "Database connections"]
     connections = Settings.model_fields["pool_size"].default + 1
     rows = []
     for run in runs:
-        scale = _EXAMPLE_NODES / (run.plan.nodes * UTILIZATION)
-        processes = math.ceil(scale)
+        if (soak := planned.get(run.plan.transport)) is None:
+            continue
+        processes = math.ceil(_EXAMPLE_NODES * soak.plan.http / soak.plan.nodes)
+        scale = _EXAMPLE_NODES / (run.plan.nodes * _DATABASE_UTILIZATION)
         cores = str(math.ceil(scale * run.server_cpu)) if run.server_cpu else _MISSING
-        memory = f"{processes * run.rss / 2**30:.1f} GiB"
+        memory = f"{processes * soak.rss / soak.plan.http / 2**30:.1f} GiB"
         rows.append([run.plan.transport, str(processes), memory, cores, f"{processes * connections:,}"])
     return markdown.table(head, rows or [[_MISSING] * len(head)])
 
@@ -72,7 +94,7 @@ def _format_capacity(results: Sequence[Result]) -> str:
     rows = []
     for name, runs in group_by_series(results).items():
         failed = _find_smallest_failed(runs)
-        held = find_largest_held(runs)
+        held = _find_largest_passed(runs)
         row = [name, f"{held.plan.nodes:,}" if held else "none", f"{failed:,}" if failed < math.inf else "not reached"]
         if held:
             row += [f"{held.repeats} \N{MULTIPLICATION SIGN} {held.plan.seconds:,} s", f"{held.command_p99:.2f} s"]
@@ -84,7 +106,7 @@ def _format_capacity(results: Sequence[Result]) -> str:
 
 def _format_soaks(results: Sequence[Result]) -> str:
     head = ["Transport", "Nodes", "Duration", "Single commands", "Lost", "Applied twice", "False alerts"]
-    head += ["HTTP 500", "HTTP 503", "Command p99", "Degraded for"]
+    head += ["HTTP 500", "HTTP 503", "Command p99", "Degraded for", "Recovery after each step"]
     rows = []
     for result in results:
         plan = result.plan
@@ -93,5 +115,6 @@ def _format_soaks(results: Sequence[Result]) -> str:
         counts = [plan.commands, result.unfinished, result.duplicated, result.http.false_alerts]
         counts += [result.errors.get("HTTP 500", 0), result.errors.get("HTTP 503", 0)]
         row = [plan.transport, f"{plan.nodes:,}", f"{plan.seconds:,} s", *(f"{count:,}" for count in counts)]
-        rows.append([*row, f"{result.command_p99:.2f} s", f"{result.http.degraded_seconds:,} s"])
+        row += [f"{result.command_p99:.2f} s", f"{result.http.degraded_seconds:,} s"]
+        rows.append([*row, result.format_recoveries()])
     return markdown.table(head, rows or [[_MISSING] * len(head)])

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from benchmarks.fleet.plan import MAX_LATENCY_S, Plan
+from benchmarks.fleet.plan import MAX_LATENCY_S, MAX_RECOVERY_S, Plan
 from benchmarks.fleet.sample import REPEATED_BROADCAST
 from mesh_storage import __version__
 
@@ -124,6 +124,8 @@ class Result:
     order: OrderFindings | None = None
     reconnect_seconds: float | None = None
     """The time from the SIGTERM of the only HTTP process until every node has reached its replacement."""
+    recoveries: tuple[int | None, ...] = ()
+    """For each step of a soak, the seconds until the fleet was back to normal, or None if the next step came first."""
     repeats: int = 1
     """The number of consecutive runs of this plan. The figures describe the last one, and all earlier ones held."""
     version: str = __version__
@@ -146,6 +148,21 @@ class Result:
         if self.plan.is_disturbed and self.http and (self.http.false_alerts or self.http.missed_alerts):
             violations.append(self.http.describe())
         return violations + sorted(_FORBIDDEN_ERRORS.intersection(self.errors))
+
+    @property
+    def recovers(self) -> bool:
+        """Whether this soak broke no guarantee, and was back to normal soon enough after each step."""
+        in_time = [seconds is not None and seconds <= MAX_RECOVERY_S for seconds in self.recoveries]
+        return bool(in_time) and all(in_time) and not self.find_violations()
+
+    @property
+    def passes(self) -> bool:
+        """Whether the fleet is small enough. A soak never holds, because its restarts make calls fail."""
+        return self.recovers if self.plan.soak else self.holds
+
+    def format_recoveries(self) -> str:
+        """Return the recovery time of each step as text."""
+        return ", ".join("not recovered" if seconds is None else f"{seconds} s" for seconds in self.recoveries)
 
     @property
     def series(self) -> str:
@@ -194,6 +211,8 @@ class Result:
         details = "".join(f"\n  {detail.describe()}" for detail in findings if detail)
         if self.reconnect_seconds is not None:
             details += f"\n  all nodes reconnected {self.reconnect_seconds} s after SIGTERM"
+        if self.recoveries:
+            details += f"\n  recovery after each step: {self.format_recoveries()}"
         return (
             f"{cells}\n  {self.unfinished:,} commands lost or unfinished, {self.duplicated:,} acknowledged twice; "
             f"{self.marked_lost:,} nodes marked as lost; RSS {self.rss >> 20} MiB; errors {self.errors}; "

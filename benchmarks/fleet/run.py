@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -9,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -235,7 +237,8 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
     servers_before = {pid: processes.cpu(pid) for pid in pids}
     client_before = clients.read_cpu()
     begun = time.monotonic()
-    total = _run_traffic(plan, clients, server, steps)
+    samples = _run_traffic(plan, clients, server, steps)
+    total = Sample.combine(samples)
     elapsed = time.monotonic() - begun
     client_seconds = clients.read_cpu() - client_before
     generator_cpu = round((clients.read_generator_cpu() - generator_before) / elapsed, 3)
@@ -286,6 +289,7 @@ def _measure(plan: Plan, clients: ClientGroup, url: str, server: LocalServers | 
         damage=damage,
         http=http,
         order=audit_order(clients.call(Client.read_outage_log)) if plan.audits_order else None,
+        recoveries=find_recoveries(samples[: plan.seconds], len(steps)) if plan.soak else (),
     )
 
 
@@ -323,8 +327,8 @@ def _assess_outage(clients: ClientGroup, url: str, deadline: float) -> OutageDam
     return OutageDamage(others.errors.total(), *lost)
 
 
-def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None, steps: Sequence[Step]) -> Sample:
-    """Run the traffic. The steps are evenly spaced, and run in a thread so that the sampling continues."""
+def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None, steps: Sequence[Step]) -> list[Sample]:
+    """Return a sample of each second. The steps are evenly spaced, and run in a thread so that sampling continues."""
     if not steps:
         return _sample_traffic(plan, clients, server, lambda _: None)
     started: list[Future[object]] = []
@@ -334,13 +338,14 @@ def _run_traffic(plan: Plan, clients: ClientGroup, server: LocalServers | None, 
         started.extend(executor.submit(step) for step in steps[len(started) : due])
 
     with ThreadPoolExecutor(1) as executor:
-        total = _sample_traffic(plan, clients, server, start_due_steps)
+        samples = _sample_traffic(plan, clients, server, start_due_steps)
         is_late = not started[-1].done()
     for future in started:
         future.result()
+    rest = clients.take_sample(after=0)
     if (plan.roll or plan.websockets) and is_late:
-        total.errors[LATE_ROLL] += 1
-    return Sample.combine([total, clients.take_sample(after=0)])
+        rest.errors[LATE_ROLL] += 1
+    return [*samples, rest]
 
 
 def _run_step(description: str, step: Step) -> None:
@@ -351,7 +356,7 @@ def _run_step(description: str, step: Step) -> None:
 
 def _sample_traffic(
     plan: Plan, clients: ClientGroup, server: LocalServers | None, on_second: Callable[[int], None]
-) -> Sample:
+) -> list[Sample]:
     """Take a sample every second, and print the progress of a disturbed run."""
     begun = time.monotonic()
     clients.call(Client.start, begun)
@@ -373,7 +378,9 @@ def _sample_traffic(
         print(f"{plan.overload:g} times the rate, {plan.overload_start} to {plan.overload_end} s: {during.describe()}")
         recovery = find_recovery(samples[plan.overload_end :])
         print("not recovered by the end" if recovery is None else f"recovered {recovery} s after the load dropped")
-    return Sample.combine(samples)
+    if plan.soak:
+        print("degraded seconds:", *(second for second, sample in enumerate(samples, 1) if sample.degraded_seconds))
+    return samples
 
 
 def _disturb_cluster(plan: Plan, servers: CitusServers, second: int) -> Iterator[str]:
@@ -396,6 +403,12 @@ def find_recovery(samples: Sequence[Sample]) -> int | None:
     """Return the number of samples after which all are normal, or None if the last one is not."""
     last = max((number for number, sample in enumerate(samples, 1) if not sample.is_normal), default=0)
     return last if last < len(samples) else None
+
+
+def find_recoveries(samples: Sequence[Sample], steps: int) -> tuple[int | None, ...]:
+    """Return the recovery from each of the evenly spaced steps. It must last until the next step is due."""
+    starts = [math.ceil(len(samples) * number / (steps + 1)) for number in range(1, steps + 2)]
+    return tuple(find_recovery(samples[start:end]) for start, end in pairwise(starts))
 
 
 def _run_broadcast(plan: Plan, clients: ClientGroup) -> Broadcast:

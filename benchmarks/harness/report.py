@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field, TypeAdapter
@@ -27,8 +29,16 @@ class MissingResultError(LookupError):
     """The run did not include a benchmark, or the benchmark failed. The message is the benchmark's name."""
 
 
+def _find_processor() -> str:
+    with suppress(OSError):  # On Linux, `platform` knows only the architecture.
+        if model := re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE):
+            return model[1].replace("(R)", "")
+    return platform.processor() or platform.machine()
+
+
 def _machine() -> dict[str, str]:
-    found = {"CPUs": str(os.cpu_count()), "Python": platform.python_version(), "mesh-storage": __version__}
+    found = {"Processor": _find_processor(), "CPUs": str(os.cpu_count())}
+    found |= {"Python": platform.python_version(), "mesh-storage": __version__}
     found |= {name: version(name) for name in _PACKAGES}
     for name in _OPTIONAL_PACKAGES:
         with suppress(PackageNotFoundError):

@@ -12,9 +12,9 @@ import pytest
 
 from benchmarks.fleet import report
 from benchmarks.fleet.__main__ import main
-from benchmarks.fleet.page import update_page
+from benchmarks.fleet.page import find_planned_fleets, update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
-from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recovery
+from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recoveries, find_recovery
 from benchmarks.fleet.sample import REPEATED_BROADCAST, Histogram, Sample
 from benchmarks.fleet.server import start_server
 from tests.support.platforms import needs_linux
@@ -60,6 +60,15 @@ def test_recovery_ends_after_the_last_stall() -> None:
     normal.heartbeats.record(0.1)
     assert find_recovery([normal, Sample(), normal]) == 2
     assert find_recovery([normal, Sample()]) is None
+
+
+def test_each_step_of_a_soak_has_its_own_recovery() -> None:
+    normal = Sample()
+    normal.commands.record(0.1)
+    normal.heartbeats.record(0.1)
+    periods = ["x...", "xx..", "....", "x.x.", "...x"]  # The first one precedes all steps.
+    samples = [Sample() if mark == "x" else normal for mark in "".join(periods)]
+    assert find_recoveries(samples, 4) == (2, 0, 3, None)
 
 
 def test_saving_replaces_only_the_same_run(tmp_path: Path) -> None:
@@ -112,6 +121,7 @@ def test_http_fleet_survives_restarts_of_all_processes(options, capsys):
     assert output.count("restarted an HTTP process") == 2
     assert output.count("rolled out to 285 nodes") == (4 if options else 0)
     assert "restarted the server" in output
+    assert output.count("recovery after each step") == 1
     assert " 0 commands lost or unfinished, 0 acknowledged twice" in output
 
 
@@ -137,12 +147,30 @@ def test_soak_fails_for_each_broken_guarantee(fault: dict[str, object]) -> None:
     assert replace(passed, **fault).find_violations()
 
 
-def test_example_projects_from_the_largest_fleet_below_any_failure() -> None:
-    run = replace(report.load(RESULTS)[0], server_cpu=0.3, rss=256 << 20)
+def make_soak(nodes, recoveries, **changes):
+    plan = Plan("library", nodes, 300, soak=True, features=("tokens", "metrics"), http=2)
+    run = replace(report.load(RESULTS)[0], plan=plan, holds=False, unfinished=0, duplicated=0, errors={}, rss=512 << 20)
+    return replace(run, recoveries=recoveries, **changes)
+
+
+@pytest.mark.parametrize(
+    ("recoveries", "changes"),
+    [((5, 61, 5), {}), ((5, None, 5), {}), ((), {}), ((5, 5, 5), {"unfinished": 1})],
+    ids=["late", "never", "not measured", "lost command"],
+)
+def test_planning_figure_is_the_largest_soak_below_any_that_fails(recoveries, changes):
+    soaks = [make_soak(nodes, (0, 60, 5)) for nodes in (2_000, 4_000, 8_000)]
+    assert find_planned_fleets([*soaks, make_soak(6_000, recoveries, **changes)]) == {"HTTP": soaks[1]}
+
+
+def test_example_projects_from_the_soak_and_the_largest_fleet_below_any_failure() -> None:
+    run = replace(report.load(RESULTS)[0], server_cpu=0.3)
     runs = [
         replace(run, plan=Plan("library", nodes, 30, features=("tokens", "metrics"), http=1), holds=holds)
         for nodes, holds in [(4_000, True), (5_000, True), (6_000, False), (7_000, True)]
     ]
-    page = update_page((ROOT / "docs/scaling.md").read_text() + (ROOT / "benchmarks/README.md").read_text(), runs)
+    pages = (ROOT / "docs/scaling.md").read_text() + (ROOT / "benchmarks/README.md").read_text()
+    page = update_page(pages, [*runs, make_soak(6_000, (3, 20, 9))])
     assert "| 5,000 | 6,000 |" in page
+    assert "| HTTP | 3,000 | 2 | 512 MiB | 20 s |" in page
     assert "| HTTP | 34 | 8.5 GiB | 10 | 374 |" in page
