@@ -716,3 +716,17 @@ def test_inherited_override_of_close_runs_and_keeps_the_writes_of_a_savepoint(op
         uow.session.add(Item(key="item"))
         uow.session.close(flush=True)
     assert stored(storage) == {"item"}
+
+
+def test_listener_that_a_session_class_registers_for_its_subclasses_fires_once(opened, storage):
+    flushes = []
+
+    class Audited(Session):
+        def __init_subclass__(cls):
+            super().__init_subclass__()
+            event.listen(cls, "before_flush", lambda session, *_: flushes.append([item.key for item in session.new]))
+
+    with MeshStorage.open(opened[1], session_class=Audited) as custom, custom.begin() as uow:
+        uow.session.add(Item(key="item"))
+    assert flushes == [["item"]]
+    assert stored(storage) == {"item"}
