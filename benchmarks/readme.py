@@ -68,9 +68,10 @@ def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     polls = _find_planned_nodes(fleets, "HTTP")
     return (
         "**The library is [slower than handwritten SQL](docs/performance.md) for single calls in a unit of work, and "
-        f"for bulk work.** Plan for **{sockets:,} nodes per process** over WebSockets, or {polls:,} over HTTP. When a "
-        "process or the database [restarts](docs/scaling.md), expect commands and heartbeats to be late for up to a "
-        "minute, but no command to be lost. In all measurements, the client and PostgreSQL shared "
+        f"for bulk work.** Run at least two processes, and [plan](docs/scaling.md) for **{sockets:,} nodes per "
+        f"process** over WebSockets, or {polls:,} over HTTP, with a heartbeat every 30 s and a command every minute. "
+        "When a process or the database restarts, expect up to a minute of failed requests and delays, but no lost "
+        "command. In all measurements, the client and PostgreSQL shared "
         f"{report.machine['CPUs']} cores ({report.machine['Processor']}), so measure your own."
     )
 

@@ -17,7 +17,7 @@ RETRY_WITHIN_S = 30
 MAX_LATENCY_S = 1.0
 """The limit for the 99th percentile of commands and heartbeats in a fleet that holds."""
 MAX_RECOVERY_S = 60
-"""The time within which a fleet that the manual recommends must be back to normal after each restart."""
+"""The time within which a fleet that the manual recommends must be back to normal after each step of a soak."""
 FEATURES = ("tokens", "metrics", "sentry", "timer", "tenants")
 PROBES = 20
 """The number of extra nodes without traffic, whose claims warm up the service and pace the connections."""

@@ -12,7 +12,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
-from mesh_storage import MeshStorage, Message, Node, schema
+from mesh_storage import LogEntry, MeshStorage, Message, Node, schema
+from mesh_storage.testing import RouteFactory
 from tests.docs.conftest import DOCS, run
 from tests.support.schema_helpers import Connection
 from tools.archives import RELEASES, extract_commit
@@ -286,3 +287,44 @@ def test_steps_from_0_10_2_repair_a_join_key_a_replaced_row_and_a_savepoint(stor
     storage.meshes.set_join_key(mesh_id, "secret")
     assert not storage.meshes.admits(mesh_id, "a guess")
     assert run_check(raw, "Meshes that lost their join key") == []
+
+
+COPY_A_LOG = """
+from mesh_storage import LogEntry, MeshStorage
+
+with MeshStorage.open("memory:") as source, MeshStorage.open() as storage:
+    source.consensus_log.append_many([(1, 1, b"binary"), (1, 2, {"set": "key"})])
+    storage.repository(LogEntry).add_many(source.repository(LogEntry).list())
+"""
+
+
+@pytest.mark.heavy
+def test_steps_from_0_10_2_repair_a_copied_log_entry(storage, mesh_storage_url, raw, tmp_path):
+    extract_commit(RELEASES["0.10.2"][0], tmp_path)
+    status, said = run("python", "-c", COPY_A_LOG, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    assert status == 0, said
+    (key,) = raw.execute(find_statement("Meshes that lost their join key", 2)).fetchall()
+    assert key == (1, 1)
+
+    with MeshStorage.open("memory:") as source, storage.begin() as uow:
+        source.consensus_log.append(1, 1, b"binary")
+        uow.repository(LogEntry).delete(key)
+        uow.repository(LogEntry).add(source.repository(LogEntry).get(key))
+    assert [storage.consensus_log.get(index).entry for index in (1, 2)] == [b"binary", {"set": "key"}]
+
+
+@pytest.mark.parametrize(
+    ("columns", "flush", "expected"),
+    [({}, False, ("revoked", 1)), ({"public_key": None}, False, (None, 1)), ({}, True, ("", 0))],
+    ids=["omitted", "passed", "flushed"],
+)
+def test_replacement_keeps_omitted_columns_unless_a_flush_deletes_the_node(storage, columns, flush, expected):
+    node = storage.nodes.add(Node(name="gw-1", ip_address="::1", public_key="revoked"))
+    with storage.begin() as uow:
+        RouteFactory.create(uow=uow, source_node_id=node.id)
+    with storage.begin() as uow:
+        uow.session.delete(uow.session.get(Node, node.id))
+        if flush:
+            uow.session.flush()
+        uow.session.add(Node(id=node.id, name="gw-1", ip_address="::2", **columns))
+    assert (storage.nodes.get(node.id).public_key, storage.routes.count()) == expected
