@@ -82,8 +82,8 @@ def _format_example(runs: Sequence[Result], planned: dict[str, Result]) -> str:
         if (soak := planned.get(run.plan.transport)) is None:
             continue
         processes = math.ceil(_EXAMPLE_NODES * soak.plan.http / soak.plan.nodes)
-        scale = _EXAMPLE_NODES / (run.plan.nodes * _DATABASE_UTILIZATION)
-        cores = str(math.ceil(scale * run.server_cpu)) if run.server_cpu else _MISSING
+        # Fewer nodes make smaller batches, so a process costs the database nearly as much as a full one does.
+        cores = str(math.ceil(processes * run.server_cpu / _DATABASE_UTILIZATION)) if run.server_cpu else _MISSING
         memory = f"{processes * soak.rss / soak.plan.http / 2**30:.1f} GiB"
         rows.append([run.plan.transport, str(processes), memory, cores, f"{processes * connections:,}"])
     return markdown.table(head, rows or [[_MISSING] * len(head)])

@@ -173,4 +173,4 @@ def test_example_projects_from_the_soak_and_the_largest_fleet_below_any_failure(
     page = update_page(pages, [*runs, make_soak(6_000, (3, 20, 9))])
     assert "| 5,000 | 6,000 |" in page
     assert "| HTTP | 3,000 | 2 | 512 MiB | 20 s |" in page
-    assert "| HTTP | 34 | 8.5 GiB | 10 | 374 |" in page
+    assert "| HTTP | 34 | 8.5 GiB | 17 | 374 |" in page
