@@ -28,8 +28,9 @@ class MeshStorageError(Exception):
     """Whether the transaction was committed despite the error: `no`, `unknown` or `locally`.
 
     The value is `unknown` if the connection to the server, or to a worker of a distributed database, was lost during
-    COMMIT. A direct call also reports `unknown` if it fails after it has sent a write in autocommit mode. The value is
-    `locally` if the wait for a synchronous standby was interrupted.
+    COMMIT, or if the COMMIT was interrupted. A direct call also reports `unknown` if it fails after it has sent a write
+    in autocommit mode, and so does the error of an `after_commit` listener. The value is `locally` if the wait for a
+    synchronous standby was interrupted.
     """
 
     def __init__(

@@ -64,7 +64,7 @@ class _NoConnection:
     __slots__ = ()
 
     pgconn = SimpleNamespace(transaction_status=IDLE)
-    is_shared = cancelled = has_session_state = has_written = False
+    is_shared = cancelled = closed = is_overdue = has_session_state = has_written = False
     aborted_by = interrupt = None
 
 
