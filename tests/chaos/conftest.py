@@ -9,7 +9,8 @@ import pytest
 
 from mesh_storage import schema
 from tests.chaos import failures
-from tests.support.postgres_servers import Cluster, new_cluster
+from tests.chaos.worker import SLOW_COMMITS
+from tests.support.postgres_servers import SLOW_COMMIT_OPTIONS, Cluster, new_cluster
 
 
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
@@ -21,8 +22,10 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 @pytest.fixture
 def cluster(programs: Path) -> Iterator[Cluster]:
     """Yield a primary and a synchronous standby."""
-    with new_cluster(programs) as servers:
+    with new_cluster(programs, *SLOW_COMMIT_OPTIONS) as servers:
         schema.upgrade(servers.url)
+        with servers.session() as session:
+            session.execute(SLOW_COMMITS)
         yield servers
 
 

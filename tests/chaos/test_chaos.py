@@ -205,7 +205,7 @@ def list_missing_calls(record: Record) -> list[object]:
         *((side, "within") for side in WORKERS if not record.succeeded_within[side]),
         *((*call, "batched") for call in product(WORKERS, WRITES) if not record.batched[call]),
         *([] if any(record.batched[side, "ack"] for side in WORKERS) else [("ack", "batched")]),
-        *([] if record.disturbances["long poll cancelled"] else ["long poll cancelled"]),
+        *(kind for kind in ("long poll cancelled", "deadline during a commit") if not record.disturbances[kind]),
     ]
 
 

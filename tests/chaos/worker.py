@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
 from sqlalchemy import text
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from mesh_storage import MeshStorageError, Message, Node, SerializationError, StorageTimeoutError, UnavailableError
 from mesh_storage.errors import NotFoundError
@@ -28,6 +30,23 @@ HEALTH_S = 2.0
 BULK = 100
 JOURNAL = 40
 """The number of steps per journal. It is low so that each journal update stays small."""
+COMMIT_DELAY_S = 0.05
+SLOW_COMMITS = f"""
+    CREATE TABLE slow_commits (
+        token text PRIMARY KEY, delay text DEFAULT set_config('commit_delay', '{COMMIT_DELAY_S * 1e6:.0f}', true)
+    )
+"""
+"""A transaction that inserts a row into this table waits for a slow disk during its COMMIT."""
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class SlowCommit(Base):
+    __tablename__ = "slow_commits"
+
+    token: Mapped[str] = mapped_column(primary_key=True)
 
 
 class Worker:
@@ -56,7 +75,7 @@ class Worker:
         self._acknowledged: list[str] = []
         self._kinds: list[Callable[[str], Coroutine[Any, Any, None]]] = [
             self._timed, self._plain, self._savepoint, self._session, self._twice, self._journal, self._journal,
-            self._bulk, self._left_open, self._read, self._health,
+            self._bulk, self._left_open, self._read, self._health, self._slow_commit,
         ]  # fmt: skip
 
     async def step(self) -> None:
@@ -129,6 +148,21 @@ class Worker:
                 async with self._storage.begin(timeout=timeout) as uow:
                     await self._store(uow, token, "a")
                     await self._store(uow, token, "b")
+
+    async def _slow_commit(self, token: str) -> None:
+        """Begin a slow COMMIT just before the deadline."""
+        if self._random.random() < 0.7:  # It delays every other commit too.
+            return
+        timeout = 0.25
+        async with self._told(token, 1):
+            with self._limit("slow commit(timeout)", timeout):
+                deadline = time.monotonic() + timeout
+                async with self._storage.begin(timeout=timeout) as uow:
+                    await self._store(uow, token, "a")
+                    await uow.repository(SlowCommit).add(SlowCommit(token=token))
+                    await self._sleep(max(0.0, deadline - COMMIT_DELAY_S / 2 - time.monotonic()))
+            if time.monotonic() > deadline:
+                self._record.disturbances["deadline during a commit"] += 1
 
     async def _plain(self, token: str) -> None:
         async with self._told(token, 2), self._begun() as uow:

@@ -1,6 +1,7 @@
 """Repositories write constructed objects, which have attribute history and may have passed through `init` listeners."""
 
 import contextlib
+import copy
 import logging
 
 import pytest
@@ -165,6 +166,13 @@ def test_put_does_not_write_instant_defaults_over_stored_values(storage, prefers
     (storage.repository(Node) if prefers_id else storage.nodes).put(node)
     read = storage.nodes.get(NODE)
     assert (read.ip_address, read.port, read.public_key) == ("10.0.0.2", 22, "")
+
+
+@pytest.mark.usefixtures("instant_defaults")
+def test_put_of_a_copy_does_not_write_instant_defaults_over_stored_values(storage):
+    storage.nodes.add(build(Node, port=22))
+    stored = storage.nodes.put(copy.copy(Node(name="a", ip_address="10.0.0.2")))
+    assert (stored.ip_address, stored.port, stored.public_key) == ("10.0.0.2", 22, "old")
 
 
 @pytest.mark.usefixtures("instant_defaults")

@@ -145,3 +145,10 @@ def test_autogenerate_includes_same_named_tables_when_library_is_not_deployed(ur
         ("remove_table", "nodes"),
         ("remove_table", "mesh_plans"),
     }
+
+
+def test_autogenerate_ignores_the_version_tables_after_a_downgrade_to_base(mesh_storage_url, tmp_path):
+    schema.downgrade("base", mesh_storage_url)
+    execute(mesh_storage_url, "CREATE TABLE mesh_drawings (id integer)")
+    said = compared(mesh_storage_url, tmp_path, "our Base")
+    assert re.findall(r"'(\w+)', Table\('(\w+)'", said) == [("remove_table", "mesh_drawings")]

@@ -238,6 +238,17 @@ class Cluster:
         return f"postgresql://postgres:{quote(PASSWORD, '')}@{hosts}/postgres?{parameters}"
 
 
+SLOW_COMMIT_OPTIONS = [
+    option
+    for setting in ("log_min_messages=warning", "log_min_duration_statement=10", "fsync=on", "commit_siblings=0")
+    for option in ("-c", setting)
+]
+"""Make a server log like one in production, and let `commit_delay` imitate a slow disk.
+
+A server postpones a cancellation while it commits, but reports it if it then logs the COMMIT as a slow statement.
+"""
+
+
 def _options() -> list[str]:
     parameters = {
         "listen_addresses": "127.0.0.1",
@@ -249,9 +260,9 @@ def _options() -> list[str]:
 
 
 @contextmanager
-def new_cluster(programs: Path) -> Generator[Cluster]:
+def new_cluster(programs: Path, *more_options: str) -> Generator[Cluster]:
     """Yield a running primary and standby."""
-    options = _options()
+    options = [*_options(), *more_options]
     with (
         new_server(programs, *options, port=unused_port()) as primary,
         new_server(programs, *options, port=unused_port()) as standby,

@@ -205,3 +205,22 @@ def test_error_counts_the_kinds_of_problems_that_it_omits(tmp_path: Path, monkey
 def test_labels_column_is_read_despite_unknown_columns(tmp_path: Path) -> None:
     (node,) = read(tmp_path, 'name,ip_address,labels,rack\na,10.0.0.1,"{""site"": ""ams""}",7\n').nodes
     assert node.values["labels"] == {"site": "ams"}
+
+
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        ("name,ip_address\na,192.0.2.1\n# b,192.0.2.2\n", True),
+        ("name,ip_address\na,192.0.2.1\n  #b,192.0.2.2\n", True),
+        ("no,name,ip_address\n1,a,192.0.2.1\n#2,b,192.0.2.2\n", True),
+        ("name,ip_address\na,192.0.2.1\n#1 pump,192.0.2.2\n", False),
+        ("no,name,ip_address\n#1,a,192.0.2.1\n#2,b,192.0.2.2\n", False),
+        ("color,name,ip_address\n#ff0000,a,192.0.2.1\n#00ff00,b,192.0.2.2\n", False),
+        ("site,name,ip_address\nnorth,a,192.0.2.1\n#N/A,b,192.0.2.2\n", False),
+    ],
+)
+def test_commented_row_is_imported_with_a_warning(storage, tmp_path, text, warns):
+    path = tmp_path / "nodes.csv"
+    path.write_text(text)
+    warnings = topology.import_file(storage, path).warnings
+    assert (storage.nodes.count(), any("leading #" in warning for warning in warnings)) == (2, warns)

@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Generic, TypeVar
 
 import pytest
 from sqlalchemy import ForeignKey, Text, event, insert, select, text
@@ -729,4 +730,30 @@ def test_listener_that_a_session_class_registers_for_its_subclasses_fires_once(o
     with MeshStorage.open(opened[1], session_class=Audited) as custom, custom.begin() as uow:
         uow.session.add(Item(key="item"))
     assert flushes == [["item"]]
+    assert stored(storage) == {"item"}
+
+
+class Finishing:
+    def finish(self):
+        self.flush()
+        super().close()
+
+
+class Committing(Session):
+    def __exit__(self, *_):
+        self.commit()
+        super().close()
+
+
+class Typed(Finishing, Generic[TypeVar("T")], Session):  # noqa: PYI059 - this order puts `Generic` before `Session`
+    def __exit__(self, *_):
+        self.finish()
+
+
+@pytest.mark.parametrize("base", [Committing, Typed])
+def test_inherited_method_that_calls_super_close_keeps_the_writes_of_a_savepoint(opened, storage, base):
+    with MeshStorage.open(opened[1], session_class=sessionmaker(class_=base)) as custom, custom.begin() as uow:
+        with uow.savepoint(), uow.session as session:
+            session.add(Item(key="item"))
+        assert not uow.session.identity_map
     assert stored(storage) == {"item"}

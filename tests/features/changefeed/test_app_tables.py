@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from enum import Enum
 from itertools import chain
 from typing import Any
 from uuid import UUID
@@ -231,3 +233,30 @@ def test_mirror_of_app_table_reloads_after_truncate(storage: MeshStorage, raw: R
 def test_table_cannot_be_named_in_two_ways(storage: MeshStorage) -> None:
     with refused("aggregates", "two ways"):
         storage.watch("nodes", Node)
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "listed"),
+    [
+        ("bigint", 7, "7"),
+        ("integer", Enum("Site", {"NORTH": 7}, type=int).NORTH, "7"),
+        ("uuid", UUID(int=7), str(UUID(int=7))),
+        ("char(32)", UUID(int=7), UUID(int=7).hex),
+    ],
+)
+def test_mirror_finds_an_integer_or_uuid_key(storage, mesh_storage_url, raw, kind, key, listed):
+    raw.execute(f"CREATE TABLE racks (id {kind} PRIMARY KEY); INSERT INTO racks VALUES ('{listed}')")
+    raw.execute(f"GRANT ALL ON racks TO {roles.NAME}")
+    migrate(mesh_storage_url, lambda op: schema.watch_table(op, "racks"))
+    with storage.mirror("racks") as one, storage.mirror("racks", "state") as two:
+        for view in (
+            both_apis.unwrapped(one),
+            one.snapshot(),
+            two["racks"],
+            pickle.loads(pickle.dumps(one.snapshot())),  # noqa: S301
+        ):
+            assert (key in view, list(view)) == (True, [listed])
+            assert view.get(key) is view[key] is view[listed]
+            assert [view.get(other) for other in (True, None, 8, UUID(int=8))] == [None] * 4
+            with pytest.raises(KeyError, match=r"^8$"):
+                view[8]

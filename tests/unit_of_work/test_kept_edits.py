@@ -1,0 +1,225 @@
+"""A write that repeats an edit from before a rollback logs `kept_edit`, and working programs log nothing."""
+
+import gc
+import weakref
+from collections import Counter
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.ext.mutable import MutableList
+
+from mesh_storage import SerializationError
+from mesh_storage._util import call_sites
+from tests.support import both_apis
+from tests.support.helpers import logged
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    id = sa.Column(sa.Integer, primary_key=True)
+    balance = sa.Column(sa.Integer, default=100)
+    status = sa.Column(sa.Text)
+    seen = sa.Column(sa.DateTime(timezone=True))
+    tags = sa.Column(MutableList.as_mutable(ARRAY(sa.Text)), default=list)
+    fees = orm.relationship("Fee", back_populates="account")
+
+
+class Fee(Base):
+    __tablename__ = "fees"
+    id = sa.Column(sa.Integer, primary_key=True)
+    account_id = sa.Column(sa.ForeignKey("accounts.id"))
+    account = orm.relationship(Account, back_populates="fees")
+
+
+@pytest.fixture(scope="module", params=["sync", "asyncio"])
+def opened(request, mesh_storage_databases):
+    with mesh_storage_databases.fresh() as url, both_apis.opener(request.param) as opens, opens(url) as storage:
+        engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
+        Base.metadata.create_all(engine)
+        yield storage
+
+
+@pytest.fixture
+def storage(opened, monkeypatch):
+    monkeypatch.setattr(call_sites, "_reported", Counter())
+    with opened.begin() as uow:
+        uow.session.execute(sa.text("DELETE FROM fees; DELETE FROM accounts"))
+        uow.session.add(Account(id=1))
+    return opened
+
+
+@pytest.fixture(params=["default", "tracked", "session"])
+def mode(request):
+    return request.param
+
+
+@pytest.fixture
+def save(mode):
+    def write(uow, entity):
+        if mode == "session":
+            uow.session.add(entity)
+            uow.session.flush()
+        else:
+            repository = uow.repository(type(entity))
+            (repository.update if sa.inspect(entity).key else repository.add)(entity)
+
+    return write
+
+
+@pytest.fixture
+def retry(storage, mode):
+    """Return a function that runs work whose first attempt fails at its end."""
+
+    def run(work):
+        errors = [SerializationError()]
+
+        def attempt(uow):
+            work(uow)
+            if errors:
+                raise errors.pop()
+
+        storage.run(attempt, track_changes=mode == "tracked")
+
+    return run
+
+
+def read(source):
+    return source.repository(Account).get(1, load=[Account.fees])
+
+
+def list_warned(caplog):
+    return [record["args"][0] for record in logged(caplog, "kept_edit")]
+
+
+@pytest.mark.parametrize("is_stored", [True, False], ids=["stored parent", "new parent"])
+def test_retry_warns_of_a_second_child(storage, retry, save, caplog, is_stored):
+    account = read(storage) if is_stored else Account(id=2)
+    retry(lambda uow: save(uow, Fee(account=account)))
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
+
+
+def test_retry_warns_of_a_child_that_is_appended_in_the_session(storage, retry, caplog):
+    account = read(storage)
+
+    def charge(uow):
+        uow.session.add(account)
+        account.fees.append(Fee())
+        uow.session.flush()
+
+    retry(charge)
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
+
+
+def test_retry_warns_of_a_child_that_the_failed_attempt_has_not_flushed(storage, retry, caplog):
+    account = read(storage)
+
+    def charge(uow):
+        uow.state.find("rate")
+        uow.session.add(Fee(account=account))
+
+    retry(charge)
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
+
+
+def test_add_after_a_savepoint_warns_of_its_child(storage, caplog):
+    with storage.begin() as uow:
+        account = read(uow)
+        with suppress(KeyError), uow.savepoint():
+            uow.repository(Fee).add(Fee(account=account))
+            raise KeyError
+        uow.repository(Fee).add(Fee(account=account))
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
+
+
+def test_outside_children_are_stored_once_without_a_warning(storage, retry, save, caplog):
+    account = read(storage)
+    fees = [Fee(), Fee()]
+
+    def charge(uow):
+        for fee in fees:
+            fee.account = account
+            save(uow, fee)
+
+    retry(charge)
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, [])
+
+
+@pytest.mark.parametrize("mode", ["default"])  # A Session would also insert the child's earlier parent.
+def test_new_parent_of_outside_children_logs_nothing(storage, retry, save, caplog):
+    fee = Fee()
+    retry(lambda uow: save(uow, Account(id=2, fees=[fee, Fee()])))
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, [])
+
+
+@pytest.mark.parametrize("reads", [True, False], ids=["new read", "key"])
+def test_advice_of_the_manual_stores_one_child(storage, retry, save, caplog, reads):
+    account = read(storage)
+    retry(lambda uow: save(uow, Fee(account=read(uow)) if reads else Fee(account_id=account.id)))
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (1, [])
+
+
+def test_retry_may_rely_on_the_kept_child(storage, retry, save, caplog):
+    account = read(storage)
+
+    def activate(uow):
+        if account.status is None:
+            account.status = "open"
+            save(uow, Fee(account=account))
+        save(uow, account)
+
+    retry(activate)
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (1, [])
+
+
+EDITS = {
+    "subtraction": (lambda account: setattr(account, "balance", account.balance - 10), ["Account.balance"]),
+    "append": (lambda account: account.tags.append("paid"), ["Account.tags"]),
+    "assignment": (lambda account: setattr(account, "status", "open"), []),
+    "guarded append": (lambda account: "paid" in account.tags or account.tags.append("paid"), []),
+    "current time": (lambda account: setattr(account, "seen", datetime.now(UTC)), []),
+    "SQL": (lambda account: setattr(account, "balance", Account.balance - 10), []),
+}
+
+
+@pytest.mark.parametrize("edits_first", [False, True])
+@pytest.mark.parametrize("name", EDITS)
+def test_retry_warns_only_if_it_changes_a_kept_value_again(storage, retry, caplog, name, edits_first):
+    edit, expected = EDITS[name]
+    account = read(storage)
+
+    def work(uow):
+        steps = [uow.session.add, edit]
+        for step in reversed(steps) if edits_first else steps:
+            step(account)
+        uow.session.flush()
+
+    retry(work)
+    assert list_warned(caplog) == expected
+
+
+def test_edit_from_before_the_run_is_stored_without_a_warning(storage, retry, save, caplog):
+    account = read(storage)
+    account.balance -= 10
+    retry(lambda uow: save(uow, account))
+    assert (read(storage).balance, list_warned(caplog)) == (90, [])
+
+
+def test_rolled_back_objects_are_released(storage, save, mode):
+    account = read(storage)
+    with storage.unit_of_work(track_changes=mode == "tracked") as uow:
+        save(uow, Fee(account=account))
+        uow.rollback()
+    reference = weakref.ref(account)
+    del account, uow
+    storage.state.find("replace the last result of the event loop")
+    gc.collect()
+    gc.collect()
+    assert reference() is None
