@@ -61,8 +61,8 @@ class InThread:
         value = getattr(self._wrapped, name)
         if name in _OPENING:
             return lambda **given: Entering(value(**given))
-        if name == "with_options":
-            return lambda **given: InThread(value(**given))
+        if name in ("with_options", "repository"):
+            return lambda *args, **given: InThread(value(*args, **given))
         return (lambda *args, **kwargs: Call(value, *args, **kwargs)) if callable(value) else InThread(value)
 
     def run(self, work: Callable[[Any], Coroutine[Any, Any, T]], **given: Any) -> Call:
