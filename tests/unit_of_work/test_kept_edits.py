@@ -118,12 +118,17 @@ def test_retry_warns_of_a_child_that_is_appended_in_the_session(storage, retry, 
     assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
 
 
-def test_retry_warns_of_a_child_that_the_failed_attempt_has_not_flushed(storage, retry, caplog):
+@pytest.mark.parametrize("appends", [False, True])
+def test_retry_warns_of_a_child_that_the_failed_attempt_has_not_flushed(storage, retry, caplog, appends):
     account = read(storage)
 
     def charge(uow):
         uow.state.find("rate")
-        uow.session.add(Fee(account=account))
+        if appends:
+            uow.session.add(account)
+            account.fees.append(Fee())
+        else:
+            uow.session.add(Fee(account=account))
 
     retry(charge)
     assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
@@ -182,6 +187,7 @@ def test_retry_may_rely_on_the_kept_child(storage, retry, save, caplog):
 EDITS = {
     "subtraction": (lambda account: setattr(account, "balance", account.balance - 10), ["Account.balance"]),
     "append": (lambda account: account.tags.append("paid"), ["Account.tags"]),
+    "text": (lambda account: setattr(account, "status", f"{account.status}!"), ["Account.status"]),
     "assignment": (lambda account: setattr(account, "status", "open"), []),
     "guarded append": (lambda account: "paid" in account.tags or account.tags.append("paid"), []),
     "current time": (lambda account: setattr(account, "seen", datetime.now(UTC)), []),
@@ -203,6 +209,30 @@ def test_retry_warns_only_if_it_changes_a_kept_value_again(storage, retry, caplo
 
     retry(work)
     assert list_warned(caplog) == expected
+
+
+def test_retry_of_a_status_in_two_steps_logs_nothing(storage, retry, caplog):
+    account = read(storage)
+
+    def work(uow):
+        uow.session.add(account)
+        for status in ("processing", "done"):
+            account.status = status
+            uow.session.flush()
+
+    retry(work)
+    assert (read(storage).status, list_warned(caplog)) == ("done", [])
+
+
+@pytest.mark.heavy
+def test_stream_of_parents_does_not_grow_the_undo_log(storage):
+    with storage.unit_of_work() as uow:
+        for start in range(2, 3002, 250):
+            uow.session.add_all([Account(id=key, fees=[Fee()]) for key in range(start, start + 250)])
+            uow.session.flush()
+            uow.session.expunge_all()
+            gc.collect()
+        assert len(both_apis.unwrapped(uow)._transaction.undo_log.before) < 2000
 
 
 def test_edit_from_before_the_run_is_stored_without_a_warning(storage, retry, save, caplog):
