@@ -1,19 +1,22 @@
-"""The service of docs/long-polling.md on uvicorn, with the periodic task of docs/tasks.md."""
+"""The service of docs/long-polling.md, with its waits, shutdown and command, and the periodic task of docs/tasks.md."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import random
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from types import ModuleType
 from typing import Any
 
-import uvicorn
 from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request, Response
 
+from benchmarks.fleet import manual
 from benchmarks.fleet.features import FeatureService, enable_features, tenant
 from benchmarks.fleet.library import LibraryService
-from benchmarks.fleet.plan import ALERT_PREFIX, HOST, LEASE_S, LOST_AFTER_S, MAINTAIN_EVERY_S, MARK_LOST_EVERY_S, Plan
+from benchmarks.fleet.plan import ALERT_PREFIX, LEASE_S, LOST_AFTER_S, MAINTAIN_EVERY_S, MARK_LOST_EVERY_S, Plan
 from mesh_storage import ClosedError, ConflictError, Message, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage, AsyncUnitOfWork
 from mesh_storage.asgi import end_polls_on_signal, long_poll
@@ -21,16 +24,9 @@ from mesh_storage.asgi import end_polls_on_signal, long_poll
 
 def serve(url: str, plan: Plan, port: int) -> None:
     """Serve until SIGTERM."""
-    app = _create_app(url, plan)
-    uvicorn.run(
-        app,
-        host=HOST,
-        port=port,
-        loop="uvloop",
-        http="httptools",
-        log_level="error",
-        timeout_keep_alive=plan.keep_alive,
-    )
+    example = manual.import_example("service")
+    vars(example)["app"] = _create_app(url, plan, example)
+    manual.run_uvicorn("service", plan, port)
 
 
 async def run_periodic_tasks(
@@ -47,7 +43,7 @@ async def run_periodic_tasks(
         tasks.create_task(storage.every("maintain", MAINTAIN_EVERY_S, lambda _: service.maintain()))
 
 
-def _create_app(url: str, plan: Plan) -> FastAPI:
+def _create_app(url: str, plan: Plan, example: ModuleType) -> FastAPI:
     telemetry = enable_features(plan)
 
     @asynccontextmanager
@@ -61,6 +57,7 @@ def _create_app(url: str, plan: Plan) -> FastAPI:
             periodic.cancel()
 
     app = FastAPI(lifespan=lifespan)
+    app.add_middleware(example.report_cancellation)
 
     @app.exception_handler(ClosedError)
     @app.exception_handler(StorageTimeoutError)
@@ -75,8 +72,12 @@ def _create_app(url: str, plan: Plan) -> FastAPI:
     devices = APIRouter(prefix="/devices/{node}")
 
     @devices.post("/commands/claim")
-    async def claim_commands(node: str, wait: float, request: Request) -> dict[str, str]:
+    async def claim_commands(node: str, wait: float, request: Request, response: Response) -> dict[str, str]:
+        wait = min(wait, random.uniform(*example.WAIT_RANGE_S))
+        started = time.monotonic()
         deliveries = await long_poll(app.state.storage, request.receive, node, wait=wait, lease=LEASE_S)
+        if not deliveries and time.monotonic() - started < wait - 1:
+            response.headers["Connection"] = "close"
         return {delivery.receipt: delivery.message.content.hex() for delivery in deliveries}
 
     @devices.post("/results/{receipt}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from decimal import Decimal
 from typing import Annotated, Any
 
@@ -114,13 +115,17 @@ async def send_command(node_id: NodeId, command_id: str, text: Annotated[str, Bo
 
 @router.post("/nodes/{node_id}/commands/claim")
 async def claim_commands(
-    node_id: NodeId, request: Request, storage: Storage, wait: Annotated[int, Query(le=30)] = 30
+    node_id: NodeId, request: Request, response: Response, storage: Storage, wait: Annotated[int, Query(le=30)] = 30
 ) -> dict[str, dict[str, str]]:
     """Wait up to `wait` seconds for a command, and return it by receipt.
 
     A command is delivered again unless it is acknowledged, so the node needs its id to recognize a repetition.
     """
+    started = time.monotonic()
     deliveries = await asgi.long_poll(storage, request.receive, node_id, wait=wait)
+    if not deliveries and time.monotonic() - started < wait - 1:
+        # The shutdown has ended the poll. uvicorn overlooks a connection that it accepts just as its shutdown begins.
+        response.headers["Connection"] = "close"
     return {
         delivery.receipt: {"id": delivery.message.id, "command": delivery.message.content.decode(errors="replace")}
         for delivery in deliveries

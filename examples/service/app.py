@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 import socket
@@ -18,6 +19,7 @@ from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.sdk.metrics import MeterProvider
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from sqlalchemy import Connection
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mesh_storage import (
     AlreadyExistsError,
@@ -71,6 +73,24 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
     meters.shutdown()
 
 
+def _build_outage_response() -> Response:
+    return JSONResponse({"detail": "the service is temporarily unavailable"}, _OUTAGE, {"Retry-After": "1"})
+
+
+def report_cancellation(app: ASGIApp) -> ASGIApp:
+    """Answer the requests that the shutdown's time limit cancels with status 503 instead of 500."""
+
+    async def call(scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await app(scope, receive, send)
+        except asyncio.CancelledError:
+            if scope["type"] != "http":
+                raise
+            await _build_outage_response()(scope, receive, send)
+
+    return call
+
+
 def create_app(on_failure: Callable[[], None]) -> FastAPI:
     """Create the application, which uses the database at `MESH_STORAGE_URL`.
 
@@ -80,6 +100,7 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
     """
     app = FastAPI(title="mesh", lifespan=lifespan)
     app.state.on_failure = on_failure
+    app.add_middleware(report_cancellation)
     app.include_router(router)
 
     @app.get("/", include_in_schema=False)
@@ -112,6 +133,6 @@ def create_app(on_failure: Callable[[], None]) -> FastAPI:
             logger.info("a request was rejected: %s", error)  # The message may name other clients' keys and ids.
             return JSONResponse({"detail": HTTPStatus(code).phrase}, code)
         logger.warning("a request failed: %s", error)
-        return JSONResponse({"detail": "the service is temporarily unavailable"}, code, {"Retry-After": "1"})
+        return _build_outage_response()
 
     return app

@@ -212,7 +212,7 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
     save_program(service, tmp_path)
     environment = {**os.environ, "UVICORN_PORT": "0"}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    command = ["env", *start.text.split()]
+    command = ["env", *start.text.removeprefix("export ").split()]
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=subprocess.PIPE, text=True) as server:
         try:
             assert server.stderr

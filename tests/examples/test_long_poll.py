@@ -66,7 +66,7 @@ def test_unconfirmed_command_returns_soon_until_its_third_attempt(tmp_path, mesh
     [
         *((command, signal.SIGTERM) for command in COMMANDS if "service:app" in command),
         ("uvicorn service:app", signal.SIGINT),
-        ("gunicorn --worker-class uvicorn_worker.UvicornWorker service:app", signal.SIGHUP),
+        ("gunicorn --worker-class worker.Worker service:app", signal.SIGHUP),
     ],
 )
 def test_signal_ends_a_waiting_poll_with_an_empty_response(command, number, tmp_path, mesh_storage_url, raw):
@@ -75,7 +75,7 @@ def test_signal_ends_a_waiting_poll_with_an_empty_response(command, number, tmp_
         poll = thread.submit(client.post, "/devices/gw-1/commands/claim")
         assert eventually(lambda: raw.execute(POLLING).fetchall())
         process.send_signal(number)
-        response = poll.result(20)  # The poll would last for 30 s.
+        response = poll.result(15)  # The poll would last for at least 20 s.
         assert (response.status_code, response.json()) == (200, {})
         if number != signal.SIGHUP:
             process.wait(20)
@@ -89,7 +89,7 @@ def test_gunicorn_replaces_a_used_up_worker_despite_a_waiting_poll(tmp_path, mes
         poll = thread.submit(client.post, "/devices/gw-1/commands/claim")
         assert eventually(lambda: raw.execute(POLLING).fetchall())
         client.get("/")
-        assert poll.result(20).status_code == 500
+        assert poll.result(20).status_code == 503
         assert client.post("/devices/gw-1/state", json={}).status_code == 200
 
 

@@ -450,6 +450,17 @@ def test_example_service_recovers_from_database_outage(start: Start, mesh_storag
 
 
 @pytest.mark.heavy
+def test_example_service_ends_its_requests_without_status_500(start: Start) -> None:
+    service = start()
+    address = "127.0.0.1", service.http.base_url.port
+    with socket.create_connection(address, timeout=20) as sender, sender.makefile("rb") as replies:
+        sender.sendall(b"POST /messages HTTP/1.1\r\nhost: a\r\ncontent-length: 6\r\nexpect: 100-continue\r\n\r\n")
+        assert replies.readline().startswith(b"HTTP/1.1 100")
+        assert service.end() == -signal.SIGTERM
+        assert [line.split()[1] for line in replies if line.startswith(b"HTTP/1.1")] == [b"503"]
+
+
+@pytest.mark.heavy
 def test_example_service_exits_when_background_task_fails_permanently(
     start: Start, mesh_storage_url: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
