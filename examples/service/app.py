@@ -86,7 +86,9 @@ def report_cancellation(app: ASGIApp) -> ASGIApp:
         except asyncio.CancelledError:
             if scope["type"] != "http":
                 raise
-            await _build_outage_response()(scope, receive, send)
+            response = _build_outage_response()
+            response.headers["Connection"] = "close"  # Otherwise, uvicorn would start a pipelined request.
+            await response(scope, receive, send)
 
     return call
 
