@@ -24,6 +24,7 @@ from benchmarks.workloads import (
     listeners,
     nodes,
     raft,
+    readme_reads,
     single,
     telemetry,
     threads,
@@ -99,7 +100,7 @@ def _sizes(given: argparse.Namespace) -> list[int]:
 def _find_workloads() -> list[Workload]:
     if not direct_calls.WORKLOADS:
         print("skipping the throughput of direct calls: psycopg-pool is not installed")
-    modules = [direct_calls, single, bulk, raft, threads, versions]
+    modules = [direct_calls, single, readme_reads, bulk, raft, threads, versions]
     try:
         from benchmarks.workloads import aio, application_models
     except ImportError as error:

@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import importlib
 import json
+import math
 import multiprocessing
 import random
 import time
@@ -17,6 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import psycopg
 from pydantic import SecretStr
 from ulid import ULID
 
@@ -33,6 +35,7 @@ PEER = "Procrastinate"
 _RECEIVERS = ("consume", "consume, notify", "subscribe", "subscribe, notify", PEER)
 _MESSAGES_PER_SECOND = 5
 _WARM_UP = 5
+_ROUNDS = 5
 _SENDERS = 16
 
 Work = Callable[[], Awaitable[object]]
@@ -43,7 +46,9 @@ def _create_message(receiver: str) -> Message:
 
 
 @asynccontextmanager
-async def _open_queue(url: str, name: str, latencies: Any) -> AsyncGenerator[tuple[Work, Work]]:
+async def _open_queue(
+    url: str, name: str, latencies: Any, *, receives: bool = False
+) -> AsyncGenerator[tuple[Work, Work]]:
     """Yield a function that sends the time, and one that receives forever."""
 
     async def record(sent: float) -> None:
@@ -51,7 +56,9 @@ async def _open_queue(url: str, name: str, latencies: Any) -> AsyncGenerator[tup
 
     if name == PEER:
         procrastinate = importlib.import_module("procrastinate")
-        app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=url))
+        # Like `consume`, its worker claims a job without waiting for the disk.
+        options = {"options": "-c synchronous_commit=off"} if receives else {}
+        app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=url, kwargs=options))
         task = app.task(name="record")(record)
         async with app.open_async():
             if not await app.check_connection_async():
@@ -74,18 +81,29 @@ async def _open_queue(url: str, name: str, latencies: Any) -> AsyncGenerator[tup
 
 def _receive(url: str, name: str, latencies: Any) -> None:
     async def receive_forever() -> None:
-        async with _open_queue(url, name, latencies) as (_, receive):
+        async with _open_queue(url, name, latencies, receives=True) as (_, receive):
             await receive()
 
     asyncio.run(receive_forever())
 
 
-async def _measure_latency(url: str, name: str, count: int) -> float:
-    """Return the median milliseconds from the call of `send` to the handler in another process."""
+def _measure_latencies(url: str, count: int) -> dict[str, float]:
+    """Return the median milliseconds of each receiver. They take turns, so that a slow period affects all alike."""
+    samples: dict[str, list[float]] = {name: [] for name in _RECEIVERS}
+    for turn in range(_ROUNDS):
+        for name in (*_RECEIVERS[turn:], *_RECEIVERS[:turn]):
+            samples[name] += asyncio.run(_time_messages(url, name, math.ceil(count / _ROUNDS), seed=turn))
+    return {name: 1000 * median(seconds) for name, seconds in samples.items()}
+
+
+async def _time_messages(url: str, name: str, count: int, *, seed: int) -> list[float]:
+    """Return the seconds from the call of `send` to the handler in another process."""
     context = multiprocessing.get_context("spawn")
     latencies = context.Queue()
     receiver = context.Process(target=_receive, args=(url, name, latencies))
-    arrivals = random.Random(1)
+    arrivals = random.Random(seed)
+    with psycopg.connect(url) as connection:  # The receiver of the last turn may have been killed before its `ack`.
+        connection.execute("DELETE FROM mesh_deliveries")
     async with _open_queue(url, name, latencies) as (send, _):
         receiver.start()
         try:
@@ -95,7 +113,7 @@ async def _measure_latency(url: str, name: str, count: int) -> float:
             for _ in range(count):
                 await asyncio.sleep(arrivals.expovariate(_MESSAGES_PER_SECOND))
                 await send()
-            return 1000 * float(median(latencies.get(timeout=60) for _ in range(count)))
+            return [latencies.get(timeout=60) for _ in range(count)]
         finally:
             receiver.kill()
             receiver.join()
@@ -158,7 +176,7 @@ def main() -> None:
     with durable_database() as database:
         url = database.storage.url
         if given.only in (None, "latency"):
-            results["latency"] = {name: asyncio.run(_measure_latency(url, name, given.messages)) for name in _RECEIVERS}
+            results["latency"] = _measure_latencies(url, given.messages)
         if given.only in (None, "senders"):
             results["senders"] = _compare(partial(_measure_senders, url), rounds=31)
     if given.only in (None, "fleet"):

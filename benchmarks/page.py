@@ -18,7 +18,7 @@ from typing import TypeVar
 from benchmarks.harness import charts, markdown
 from benchmarks.harness.comparison import Comparison
 from benchmarks.harness.report import MissingResultError, Report
-from benchmarks.workloads import listeners, nodes
+from benchmarks.workloads import listeners, nodes, readme_reads
 from benchmarks.workloads.direct_calls import ASYNCPG, PSYCOPG, UNBATCHED
 
 _Results = TypeVar("_Results")
@@ -29,6 +29,8 @@ _NOT_MEASURED = "n/a"
 _IN_README = (
     ("get one message", "psycopg"),
     ("add 10,000 nodes and 50,000 routes", "psycopg, COPY"),
+    (readme_reads.DIRECT, "SQLAlchemy ORM"),
+    (readme_reads.IN_TRANSACTION, "SQLAlchemy ORM"),
 )
 _CALLS = (
     ("store one message", "psycopg"),
@@ -100,7 +102,7 @@ _MEASUREMENTS = {
 
 
 def _optional(report: Report, workload: str, baseline: str, cell: Callable[[Comparison], str]) -> str:
-    """Format the comparison with a baseline that is measured only if it is installed."""
+    """Format the comparison with a baseline that is measured only if it is installed, and has the operation."""
     found = [each for each in report.comparisons if (each.workload, each.baseline) == (workload, baseline)]
     return cell(found[0]) if found else _NOT_MEASURED
 
@@ -146,10 +148,18 @@ def _calls(report: Report) -> str:
     return markdown.table(head, rows, text_columns=2)
 
 
+def _describe_baseline(result: Comparison) -> str:
+    """Name a baseline, and the work that only the library does."""
+    appends = "log entr" in result.workload and "append" in result.workload
+    return (
+        f"{result.baseline}, without the hard state" if appends or "five calls" in result.workload else result.baseline
+    )
+
+
 def _other_comparisons(report: Report) -> str:
     """Return the comparisons that no other table has: those with a workload's first baseline, and every loss."""
     rows = [
-        [result.workload, result.baseline, f"{result.cpu_ratio:.2f}", format_throughput(result)]
+        [result.workload, _describe_baseline(result), f"{result.cpu_ratio:.2f}", format_throughput(result)]
         for result in report.comparisons
         if not result.workload.startswith(("direct:", "application model:", "fallback:", "queue:"))
         and (result.workload, result.baseline) not in (*_CALLS, *_IN_README)

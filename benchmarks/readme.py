@@ -19,6 +19,7 @@ from benchmarks.fleet.report import Result, load
 from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
 from benchmarks.page import RESULTS, format_throughput
+from benchmarks.workloads import readme_reads
 from benchmarks.workloads.direct_calls import HEARTBEAT, PSYCOPG, READ, STORE, UNBATCHED, workload_name
 
 README = Path(__file__).parents[1] / "README.md"
@@ -38,7 +39,10 @@ def _find_planned_nodes(fleets: Sequence[Result], transport: str) -> int:
 
 def _format_figures(report: Report) -> str:
     writes = report.comparison("direct: heartbeat, 256 tasks", PSYCOPG)
-    orm_read = report.comparison("get one message", "SQLAlchemy ORM")
+    reads = {
+        "Reading one message, without a transaction on either side": report.comparison(readme_reads.DIRECT),
+        "The same read, with a transaction on both sides": report.comparison(readme_reads.IN_TRANSACTION),
+    }
     latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
     notified = latency["consume, notify"]
     rows = [
@@ -47,11 +51,14 @@ def _format_figures(report: Report) -> str:
             f"**{writes.throughput_ratio:.1f} times** the throughput of a psycopg pool of the same size",
             f"{1e6 / writes.wall_ours:,.0f} per second",
         ],
-        [
-            "Reading one message by id",
-            f"**{1 / orm_read.cpu_ratio:.0f} times** as many reads as SQLAlchemy's ORM for the same client CPU",
-            f"{orm_read.cpu_ours:.0f} µs of CPU",
-        ],
+        *(
+            [
+                task,
+                f"**{1 / read.cpu_ratio:.1f} times** as many reads as SQLAlchemy's ORM for the same client CPU",
+                f"{read.cpu_ours:.0f} µs of CPU",
+            ]
+            for task, read in reads.items()
+        ),
         [
             "From `send` to the handler in another process, with `notify`",
             f"**{latency[notify.PEER] / notified:.1f} times** as fast as {notify.PEER}, by median latency",

@@ -15,7 +15,7 @@ from benchmarks.fleet import report
 from benchmarks.fleet.client import SERVICES
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import FEATURES, Plan
-from benchmarks.fleet.run import find_largest, run_fleet
+from benchmarks.fleet.run import find_largest, run_fleet, walk_to_limit
 from benchmarks.harness.releases import PREVIOUS
 from tools.archives import MissingCommitError
 from tools.citus_cluster import ClusterError
@@ -29,6 +29,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         return
     for service, workers in product(given.service, given.workers or [None]):
         run = partial(_run_repeatedly, given, service, workers)
+        if given.find_limit:
+            print(f"The largest fleet that passed has {walk_to_limit(run, *given.nodes):,} nodes.")
+            continue
         for nodes in given.nodes:
             if run(nodes) and given.until_held:
                 break
@@ -90,6 +93,11 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--until-held",
         action="store_true",
         help="skip the remaining --nodes once a size holds or, with --soak, recovers; list them in descending order",
+    )
+    add(
+        "--find-limit",
+        action="store_true",
+        help="start with --nodes, and change the size by a quarter until one size passes and the next fails",
     )
     add(
         "--repeat",
@@ -201,6 +209,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 
 def _check_service_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
+    if given.find_limit and len(given.nodes) != 1:
+        parser.error("--find-limit starts with one size: pass it as --nodes")
     if given.http < 0:
         parser.error("--http must be at least 0")
     if (given.features or given.http) and given.service != ["library"]:

@@ -90,14 +90,16 @@ def _format_example(runs: Sequence[Result], planned: dict[str, Result]) -> str:
 
 
 def _format_capacity(results: Sequence[Result]) -> str:
-    head = ["Service", "Held", "Failed", "Runs", "Command p99", "Service CPU per event", "Database CPU per event"]
+    head = ["Service", "Held", "Failed", "Runs", "Command median", "Command p99"]
+    head += ["Service CPU per event", "Database CPU per event"]
     rows = []
     for name, runs in group_by_series(results).items():
         failed = _find_smallest_failed(runs)
         held = _find_largest_passed(runs)
         row = [name, f"{held.plan.nodes:,}" if held else "none", f"{failed:,}" if failed < math.inf else "not reached"]
         if held:
-            row += [f"{held.repeats} \N{MULTIPLICATION SIGN} {held.plan.seconds:,} s", f"{held.command_p99:.2f} s"]
+            row += [f"{held.repeats} \N{MULTIPLICATION SIGN} {held.plan.seconds:,} s"]
+            row += [f"{seconds * 1000:,.0f} ms" for seconds in (held.command_p50, held.command_p99)]
         if held and held.event_cpu:
             row += [f"{held.event_cpu.client:,.0f} µs", f"{held.event_cpu.server:,.0f} µs"]
         rows.append(row + [_MISSING] * (len(head) - len(row)) + [runs[-1].version])

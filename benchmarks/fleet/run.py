@@ -444,6 +444,21 @@ def audit(ledgers: Sequence[tuple[bytearray, bytearray]], stored: Iterable[int])
     return missing.count(1), sum(sum(by_process) > 1 for by_process in counts)
 
 
+def walk_to_limit(passes: Callable[[int], bool], nodes: int) -> int:
+    """Grow a fleet that passes until it fails, or shrink one that fails. Return the largest that passed, or 0."""
+    largest = 0
+    has_failed = False
+    while nodes > 0 and not (largest and has_failed):
+        step = max(_SIZE_STEP, round(nodes / 4 / _SIZE_STEP) * _SIZE_STEP)
+        if passes(nodes):
+            largest = nodes
+            nodes += step
+        else:
+            has_failed = True
+            nodes -= step
+    return largest
+
+
 def find_largest(holds: Callable[[int], bool]) -> int:
     """Double the fleet until it fails, and then bisect to within 10% or 1,000 nodes. Return 0 if no size holds."""
     low, high = 0, _FIRST_SIZE

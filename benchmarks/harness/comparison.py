@@ -49,8 +49,6 @@ class Benchmark:
     baselines: list[Baseline]
     cleanup: Callable[[], object] = lambda: None
     """A function that cleans up after a round. Its time is not measured."""
-    alternating: int = 1
-    """The number of baselines that alternate with the library. The others run at the end of each round."""
 
 
 @dataclass(frozen=True)
@@ -65,8 +63,8 @@ class Workload:
     items: int = 1
     """Number of items per call."""
     turns: int = 10
-    """The number of times that the library and the first baselines alternate within a round. Switching back and forth
-    means that a change in machine load affects both implementations equally. Use 1 if each turn has a setup cost, such
+    """The number of times that the library and the baselines alternate within a round. Switching back and forth
+    means that a change in machine load affects all implementations equally. Use 1 if each turn has a setup cost, such
     as starting threads or filling a queue."""
     max_rounds: int | None = None
     """An upper limit for the number of rounds, for workloads whose rounds take a long time."""
@@ -104,7 +102,10 @@ def compare(
         for side in () if quick else sides:  # Warm up, so that statements are prepared and caches are filled.
             side(min(calls * turns, WARM_UP_CALLS))
             benchmark.cleanup()
-        measured = [_round(benchmark, sides, calls, range(number, number + turns)) for number in range(rounds)]
+        measured = [
+            _round(benchmark, sides, calls, range(number, number + turns), is_bulk=workload.items > 1)
+            for number in range(rounds)
+        ]
     ours, *others = zip(*measured, strict=True)
     per_item = 1e6 / (calls * turns * workload.items)
     return [
@@ -122,22 +123,14 @@ def compare(
     ]
 
 
-def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range) -> list[Sample]:
-    """Run one round and return the total cost of each implementation.
-
-    The library and the first baselines alternate, making `calls` calls per turn. The remaining baselines make all of
-    their calls at the end of the round. Otherwise, garbage collection of their ORM objects would be charged to the
-    library, and would cost three times as much as the library's own work.
-    """
+def _round(benchmark: Benchmark, sides: list[Round], calls: int, turns: range, *, is_bulk: bool) -> list[Sample]:
+    """Let the implementations alternate, with `calls` calls per turn, and return the total cost of each."""
     sums = [Sample(0.0, 0.0)] * len(sides)
-    alternating = min(1 + benchmark.alternating, len(sides))
-    order = [((turn + offset) % alternating, calls) for turn in turns for offset in range(alternating)]
-    for index, number in order + [(index, calls * len(turns)) for index in range(alternating, len(sides))]:
-        # Run the garbage collector first, to free the objects that the other implementations left behind. The collector
-        # stays enabled during the measurement, so each result includes the implementation's own garbage collection
-        # time.
-        gc.collect(1 if sums[index].wall else 2)
-        cost = measure(sides[index], number)
+    for index in [(turn + offset) % len(sides) for turn in turns for offset in range(len(sides))]:
+        # Free the objects that the other implementations left behind, which after bulk work are in the oldest
+        # generation. The collector stays enabled, so each result includes the implementation's own collections.
+        gc.collect(2 if is_bulk or not sums[index].wall else 1)
+        cost = measure(sides[index], calls)
         sums[index] = Sample(sums[index].cpu + cost.cpu, sums[index].wall + cost.wall)
         benchmark.cleanup()
     return sums

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import tempfile
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
@@ -76,6 +77,14 @@ class Database:
                     yield storage
             finally:
                 admin.execute("DROP DATABASE without_triggers WITH (FORCE)")
+
+    def choose_numbers(self, count: int) -> list[int]:
+        """Return the numbers of random rows that every runtime table has."""
+        return random.choices(range(1, min(self.rows, MOST_OTHER_ROWS) + 1), k=count)
+
+    def choose_keys(self, prefix: str, count: int) -> list[str]:
+        """Return the keys of random rows, in the table whose keys have this prefix."""
+        return [f"{prefix}-{number}" for number in self.choose_numbers(count)]
 
     def set(self, parameters: Iterable[str]) -> None:
         """Set storage parameters of tables, each given as `TABLE:NAME=VALUE`."""

@@ -48,9 +48,8 @@ class _Drained:
 
     def __call__(self, calls: int) -> Sample:
         """Fill the queue, and measure how long the processes take to empty it."""
-        number = max(1, calls // self.queue.part)
         with psycopg.connect(**self.connect, autocommit=True) as connection:
-            self.queue.fill(connection, self.url, number)
+            self.queue.fill(connection, self.url, calls)
             connection.execute("VACUUM ANALYZE")
             connection.execute("CHECKPOINT")
         context = multiprocessing.get_context("spawn")
@@ -67,9 +66,8 @@ class _Drained:
         for process in processes:
             process.join()
         drained = sum(drained for drained, _ in done)
-        assert drained == number, f"{drained} of {number} were drained"
-        factor = calls / number
-        return Sample(sum(cpu for _, cpu in done) * factor, wall * factor)
+        assert drained == calls, f"{drained} of {calls} were drained"
+        return Sample(sum(cpu for _, cpu in done), wall)
 
     def work(self, ready: Barrier, results: Any) -> None:
         """Drain the queue together with the other workers, and report the message count and the CPU seconds used."""
@@ -87,7 +85,7 @@ def _benchmark(batch: int, database: Database) -> Generator[Benchmark]:
 
     baselines = [Baseline("plain psycopg", round_of(queues.PLAIN))]
     for peer in queues.PEERS:
-        if all(importlib.util.find_spec(module) for module in peer.modules):
+        if all(map(importlib.util.find_spec, peer.modules)) and (batch == 1 or peer.has_batches):
             with psycopg.connect(**database.connect_arguments, autocommit=True) as connection:
                 peer.install(connection)
             baselines.append(Baseline(peer.name, round_of(peer)))

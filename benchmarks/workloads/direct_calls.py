@@ -268,7 +268,7 @@ def _benchmark(
         lengthen = last_a_second if callers > 1 else lambda run: run
         baselines = [Baseline(name, lengthen(run)) for name, run in rounds.items()]
         # Commit latency drifts during a round. Alternating all implementations exposes them equally to that drift.
-        yield Benchmark(lengthen(ours), baselines, cleanup=calls.verify, alternating=len(baselines))
+        yield Benchmark(lengthen(ours), baselines, cleanup=calls.verify)
     if operation in (STORE, SEND):  # Restore the table sizes for the next workload.
         with database.connection(autocommit=True) as connection:
             connection.execute("TRUNCATE mesh_deliveries")

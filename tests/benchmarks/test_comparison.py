@@ -16,6 +16,6 @@ def test_machine_that_slows_down_affects_alternating_baselines_equally(count):
         cost = calls * next(slowness)
         return Sample(cost, cost)
 
-    benchmark = Benchmark(run, [Baseline(str(number), run) for number in range(count)], alternating=count)
+    benchmark = Benchmark(run, [Baseline(str(number), run) for number in range(count)])
     workload = Workload("same work", lambda _: nullcontext(benchmark), calls=120, quick_calls=1, turns=12)
     assert [result.throughput_ratio for result in compare(workload, None, rounds=3)] == [1] * count

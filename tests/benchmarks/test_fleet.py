@@ -14,7 +14,7 @@ from benchmarks.fleet import report
 from benchmarks.fleet.__main__ import main
 from benchmarks.fleet.page import find_planned_fleets, update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
-from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recoveries, find_recovery
+from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recoveries, find_recovery, walk_to_limit
 from benchmarks.fleet.sample import REPEATED_BROADCAST, Histogram, Sample
 from benchmarks.fleet.server import start_server
 from tests.support.platforms import needs_linux
@@ -26,6 +26,11 @@ RESULTS = ROOT / "benchmarks/fleet.json"
 @pytest.mark.parametrize("capacity", [0, 3_500, 5_000, 97_000])
 def test_search_ends_just_below_the_capacity(capacity: int) -> None:
     assert 0 <= capacity - find_largest(lambda nodes: nodes <= capacity) <= max(1_000, capacity / 10)
+
+
+@pytest.mark.parametrize("capacity", [0, 1_500, 6_000, 120_000])
+def test_walk_finds_a_limit_far_from_its_first_size(capacity):
+    assert 0 <= capacity - walk_to_limit(lambda nodes: nodes <= capacity, 6_000) <= max(1_000, capacity / 4)
 
 
 def test_repeat_rejects_a_size_that_holds_only_once(monkeypatch) -> None:
