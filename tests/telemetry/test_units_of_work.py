@@ -45,12 +45,12 @@ def test_unit_of_work_span_is_parent_of_repository_call_spans(measured: MeshStor
     assert not trace.get_current_span().is_recording()
 
 
-def lose(driver: ServerConnection, _sql: bytes) -> None:
+def lose(driver: ServerConnection, _sql: bytes, _results: object = None) -> None:
     driver.pgconn.finish()
     raise psycopg.OperationalError("the connection is lost")
 
 
-def interrupt(_: ServerConnection, _sql: bytes) -> None:
+def interrupt(_: ServerConnection, _sql: bytes, _results: object = None) -> None:
     raise KeyboardInterrupt
 
 
