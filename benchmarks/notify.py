@@ -88,7 +88,7 @@ def _receive(url: str, name: str, latencies: Any) -> None:
 
 
 def _measure_latencies(url: str, count: int) -> dict[str, float]:
-    """Return the median milliseconds of each receiver. They take turns, so that a slow period affects all alike."""
+    """Return the median milliseconds of each receiver. They alternate, so that a slow period affects all alike."""
     samples: dict[str, list[float]] = {name: [] for name in _RECEIVERS}
     for turn in range(_ROUNDS):
         for name in (*_RECEIVERS[turn:], *_RECEIVERS[:turn]):

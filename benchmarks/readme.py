@@ -40,8 +40,8 @@ def _find_planned_nodes(fleets: Sequence[Result], transport: str) -> int:
 def _format_figures(report: Report) -> str:
     writes = report.comparison("direct: heartbeat, 256 tasks", PSYCOPG)
     reads = {
-        "Reading one message, without a transaction on either side": report.comparison(readme_reads.DIRECT),
-        "The same read, with a transaction on both sides": report.comparison(readme_reads.IN_TRANSACTION),
+        "Reading one message without a transaction": report.comparison(readme_reads.DIRECT),
+        "Reading one message in a transaction": report.comparison(readme_reads.IN_TRANSACTION),
     }
     latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
     notified = latency["consume, notify"]
@@ -54,7 +54,7 @@ def _format_figures(report: Report) -> str:
         *(
             [
                 task,
-                f"**{1 / read.cpu_ratio:.1f} times** as many reads as SQLAlchemy's ORM for the same client CPU",
+                f"**{1 / read.cpu_ratio:.1f} times** as many such reads as SQLAlchemy's ORM for the same client CPU",
                 f"{read.cpu_ours:.0f} µs of CPU",
             ]
             for task, read in reads.items()

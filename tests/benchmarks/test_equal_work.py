@@ -53,7 +53,7 @@ def database():
 
 
 def record(database, call):
-    """Return what the server executes during a call."""
+    """Return the statements that the server executes during a call."""
     log = Path(database.url.removeprefix("embedded:"), "server.log")
     start = log.stat().st_size
     call()
