@@ -34,7 +34,8 @@ PAGE = Path(__file__).parents[1] / "docs/performance.md"
 PEER = "Procrastinate"
 _RECEIVERS = ("consume", "consume, notify", "subscribe", "subscribe, notify", PEER)
 _MESSAGES_PER_SECOND = 5
-_WARM_UP = 5
+_WARM_UP = 30
+"""Procrastinate rotates four connections, each of which prepares a statement at its sixth use."""
 _ROUNDS = 5
 _SENDERS = 16
 

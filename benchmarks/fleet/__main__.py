@@ -13,6 +13,7 @@ from pathlib import Path
 
 from benchmarks.fleet import report
 from benchmarks.fleet.client import SERVICES
+from benchmarks.fleet.http_group import FileLimitError
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import FEATURES, Plan
 from benchmarks.fleet.run import find_largest, run_fleet, walk_to_limit
@@ -30,7 +31,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for service, workers in product(given.service, given.workers or [None]):
         run = partial(_run_repeatedly, given, service, workers)
         if given.find_limit:
-            print(f"The largest fleet that passed has {walk_to_limit(run, *given.nodes):,} nodes.")
+            try:
+                print(f"The largest fleet that passed has {walk_to_limit(run, *given.nodes):,} nodes.")
+            except FileLimitError as error:
+                print(f"The search ended early, because {error}.")
             continue
         for nodes in given.nodes:
             if run(nodes) and given.until_held:
@@ -80,7 +84,8 @@ def _run(given: argparse.Namespace, service: str, workers: int | None, repeats: 
     print(result.describe(), flush=True)
     if given.json is not None:
         report.save(given.json, result)
-    if violations := result.find_violations():
+    # A search ends with an overloaded fleet, which may leave commands unfinished or miss its heartbeats.
+    if (violations := result.find_violations()) and (result.duplicated or not given.find_limit):
         sys.exit("; ".join(violations))
     return result.passes
 
@@ -97,7 +102,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--find-limit",
         action="store_true",
-        help="start with --nodes, and change the size by a quarter until one size passes and the next fails",
+        help="start with --nodes, and change the size by up to a quarter until one size passes and the next fails; "
+        "only a command that was acknowledged twice gives exit status 1",
     )
     add(
         "--repeat",

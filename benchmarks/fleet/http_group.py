@@ -17,6 +17,10 @@ _PATIENCE_S = 60
 _SPARE_FILES = 500
 
 
+class FileLimitError(SystemExit):
+    """The fleet needs more open files than a process may have."""
+
+
 class HttpGroup:
     """The uvicorn processes of a run, each on its own port."""
 
@@ -90,5 +94,6 @@ def _raise_file_limit(plan: Plan) -> None:
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = plan.online // min(plan.processes, plan.http - plan.soak) + _SPARE_FILES * plan.http
     if needed > limit:
-        raise SystemExit(f"a process needs {needed:,} open files, but may have {limit:,}: add --processes and --http")
+        problem = f"a process needs {needed:,} open files, but may have {limit:,}"
+        raise FileLimitError(f"{problem}: add --processes and --http")
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))

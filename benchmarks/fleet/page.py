@@ -24,6 +24,7 @@ def update_page(page: str, results: Sequence[Result]) -> str:
         "one process": _format_one_process(bases),
         "example": _format_example([run for run in bases if not run.plan.latency_ms], planned),
         "capacity": _format_capacity(steady),
+        "equal fleets": _format_equal_fleets(steady),
         "soak": _format_soaks([result for result in results if result.plan.soak]),
     }
     return markdown.replace_tables(page, tables)
@@ -106,8 +107,23 @@ def _format_capacity(results: Sequence[Result]) -> str:
     return markdown.table([*head, "Version"], rows)
 
 
+def _format_equal_fleets(results: Sequence[Result]) -> str:
+    """Compare the services without features at the smallest size that both ran, where neither is saturated."""
+    head = ["Service", "Nodes", "Command median", "Command p99", "Service CPU per event", "Database CPU per event"]
+    plain = [run for run in results if not run.plan.features and not run.plan.http]
+    sizes = [{run.plan.nodes for run in plain if run.plan.service == service} for service in ("library", "baseline")]
+    nodes = min(sizes[0] & sizes[1], default=None)
+    rows = []
+    for run in plain:
+        if run.plan.nodes == nodes and run.event_cpu:
+            row = [run.series, f"{nodes:,}"]
+            row += [f"{seconds * 1000:,.0f} ms" for seconds in (run.command_p50, run.command_p99)]
+            rows.append([*row, f"{run.event_cpu.client:,.0f} µs", f"{run.event_cpu.server:,.0f} µs"])
+    return markdown.table(head, rows or [[_MISSING] * len(head)])
+
+
 def _format_soaks(results: Sequence[Result]) -> str:
-    head = ["Transport", "Nodes", "Duration", "Single commands", "Lost", "Applied twice", "False alerts"]
+    head = ["Transport", "Nodes", "Duration", "Single commands", "Lost or unfinished", "Applied twice", "False alerts"]
     head += ["HTTP 500", "HTTP 503", "Command p99", "Degraded for", "Recovery after each step"]
     rows = []
     for result in results:

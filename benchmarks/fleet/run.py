@@ -449,7 +449,7 @@ def walk_to_limit(passes: Callable[[int], bool], nodes: int) -> int:
     largest = 0
     has_failed = False
     while nodes > 0 and not (largest and has_failed):
-        step = max(_SIZE_STEP, round(nodes / 4 / _SIZE_STEP) * _SIZE_STEP)
+        step = max(_SIZE_STEP, nodes // (4 * _SIZE_STEP) * _SIZE_STEP)
         if passes(nodes):
             largest = nodes
             nodes += step

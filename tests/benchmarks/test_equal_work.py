@@ -31,7 +31,8 @@ INTENDED = {
     r"SET LOCAL transaction_timeout": "This is the cost that the comparison with and without a timeout measures.",
 }
 """The statements that only the library sends, and the reasons. They share a round trip with another statement."""
-LOGGED = re.compile(r"LOG:  (?:statement|execute [^:]+): (.*(?:\n\t.*)*)")
+WRITTEN_TABLES = ("nodes", "mesh_messages", "mesh_deliveries", "mesh_state", "mesh_node_state", "mesh_consensus_log")
+LOGGED = re.compile(r"LOG:  (?:statement|execute ([^:]+)): (.*(?:\n\t.*)*)")
 
 
 class Work(NamedTuple):
@@ -39,6 +40,7 @@ class Work(NamedTuple):
     commits: int
     rollbacks: int
     statements: int
+    unprepared: int
     is_durable: bool
 
 
@@ -48,6 +50,9 @@ def database():
         database.fill(100)
         with database.connection() as connection:
             connection.execute("ALTER ROLE CURRENT_USER SET log_min_messages = warning")
+            for table in WRITTEN_TABLES:  # The log does not show a setting of the connection.
+                durable = "current_setting('synchronous_commit') = 'on'"
+                connection.execute(f"ALTER TABLE {table} ADD CONSTRAINT is_durable CHECK ({durable})")
         with MeshStorage.open(database.url) as storage:  # Only new connections have that setting.
             yield replace(database, storage=storage)
 
@@ -59,11 +64,14 @@ def record(database, call):
     call()
     with log.open() as file:
         file.seek(start)
-        sent = [part.strip() for text in LOGGED.findall(file.read()) for part in text.split(";") if part.strip()]
+        logged = LOGGED.findall(file.read())
+    logged = [(name, text) for name, text in logged if not re.match("|".join(INTENDED), text) or ";" in text]
+    unprepared = sum(name == "<unnamed>" and "$1" in text for name, text in logged)
+    sent = [part.strip() for _, text in logged for part in text.strip("; ").split(";")]  # A ping is an empty statement.
     sent = [sql for sql in sent if not re.match("|".join(INTENDED), sql)]
     control = [sum(sql.startswith(word) for sql in sent) for word in ("BEGIN", "COMMIT", "ROLLBACK")]
     assert sent
-    return Work(*control, len(sent) - sum(control), not any("synchronous_commit" in sql for sql in sent))
+    return Work(*control, len(sent) - sum(control), unprepared, not any("synchronous_commit" in sql for sql in sent))
 
 
 def record_one_call(database, run):

@@ -12,6 +12,7 @@ import pytest
 
 from benchmarks.fleet import report
 from benchmarks.fleet.__main__ import main
+from benchmarks.fleet.http_group import FileLimitError
 from benchmarks.fleet.page import find_planned_fleets, update_page
 from benchmarks.fleet.plan import COMMAND_EVERY_S, Plan
 from benchmarks.fleet.run import audit, audit_alerts, find_largest, find_recoveries, find_recovery, walk_to_limit
@@ -31,6 +32,18 @@ def test_search_ends_just_below_the_capacity(capacity: int) -> None:
 @pytest.mark.parametrize("capacity", [0, 1_500, 6_000, 120_000])
 def test_walk_finds_a_limit_far_from_its_first_size(capacity):
     assert 0 <= capacity - walk_to_limit(lambda nodes: nodes <= capacity, 6_000) <= max(1_000, capacity / 4)
+
+
+@pytest.mark.parametrize("obstacle", ["backlog", "open files"])
+def test_overloaded_soak_ends_the_search_but_not_the_command(monkeypatch, capsys, obstacle):
+    def run_fleet(plan, _url, **_options):
+        if plan.nodes > 5_000 and obstacle == "open files":
+            raise FileLimitError("a process needs more open files")
+        return make_soak(plan.nodes, (5, 5, 5), unfinished=int(plan.nodes > 5_000))
+
+    monkeypatch.setattr("benchmarks.fleet.__main__.run_fleet", run_fleet)
+    main(["--find-limit", "--soak", "--nodes", "4000"])
+    assert ("has 5,000 nodes" if obstacle == "backlog" else "more open files") in capsys.readouterr().out
 
 
 def test_repeat_rejects_a_size_that_holds_only_once(monkeypatch) -> None:
@@ -179,3 +192,14 @@ def test_example_projects_from_the_soak_and_the_largest_fleet_below_any_failure(
     assert "| 5,000 | 6,000 |" in page
     assert "| HTTP | 3,000 | 2 | 512 MiB | 20 s |" in page
     assert "| HTTP | 34 | 8.5 GiB | 17 | 374 |" in page
+
+
+def test_equal_fleets_are_compared_at_the_smallest_common_size():
+    run = report.load(RESULTS)[0]
+    sizes = [("library", 1_000), ("library", 2_000), ("library", 3_000), ("baseline", 2_000), ("baseline", 3_000)]
+    runs = [replace(run, plan=Plan(service, nodes, 15), command_p50=nodes / 1e6) for service, nodes in sizes]
+    table = update_page("<!-- generated table: equal fleets -->\n\n| old |\n", runs).splitlines()[4:]
+    assert [row.split(" | ")[:3] for row in table] == [
+        ["| mesh_storage", "2,000", "2 ms"],
+        ["| psycopg pool", "2,000", "2 ms"],
+    ]
