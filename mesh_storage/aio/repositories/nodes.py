@@ -152,7 +152,7 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
         names = {node_id: name for node_id, name, *_ in locked}
         if not names:
             return 0
-        if not self._path(DELETES).is_direct or self._transaction.has_session_objects:
+        if not self._path(DELETES).is_fast or self._transaction.has_session_objects:
             deleted = await self.delete_many(Node.id == sa.any_(sa.literal([*names], sa.ARRAY(sa.Text))))
         else:
             await self._transaction.execute(removal_sql.LOCK_ROUTES, {"id": [*names]})
@@ -326,8 +326,8 @@ class AsyncNodeRepository(AsyncModelRepository[NodeT]):
                 states = await AsyncRuntimeReader(self._transaction, model_of(NodeState)).get_many(keys)
             else:
                 states = _joined_states(self._model, rows)
-            if (watcher := self._transaction.watcher) is not None:
-                watcher.watch_runtime(states.values(), "node_id")
+            if (finder := self._transaction.unsaved_changes) is not None:
+                finder.watch_runtime(states.values(), "node_id")
             for node in nodes:
                 yield node, _latest(states.get(node.id), states.get(node.name))
 

@@ -20,7 +20,7 @@ class AsyncCallPath(ABC, Generic[M]):
 
     __slots__ = ("_model", "_transaction")
 
-    is_direct = False
+    is_fast = False
     """Whether the path bypasses SQLAlchemy's Session, so that a repository may also execute custom SQL."""
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:

@@ -11,7 +11,7 @@ from mesh_storage._mapping.model_info import M, ModelInfo, model_of
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories._model_paths.base import AsyncCallPath
-from mesh_storage.aio.repositories._model_paths.direct import AsyncDirectPath
+from mesh_storage.aio.repositories._model_paths.fast import AsyncFastPath
 from mesh_storage.aio.repositories._model_paths.session import AsyncSessionPath
 from mesh_storage.models.inspection import LIBRARY_OBJECTS
 
@@ -26,7 +26,7 @@ def choose_path(transaction: AsyncTransaction, model: ModelInfo[M], call: str, l
         or (transaction.session is not None and any(transaction.session.fallback_reasons(call)))
         or (load and not allows_load(load))
     )
-    return AsyncSessionPath(transaction, model) if needs_session else AsyncDirectPath(transaction, model)
+    return AsyncSessionPath(transaction, model) if needs_session else AsyncFastPath(transaction, model)
 
 
 def choose_write_path(
@@ -49,7 +49,7 @@ def choose_write_path(
         if allowlist_of(known).blocks(WRITES, known.mapper):
             return AsyncSessionPath(transaction, model)
     path = choose_path(transaction, model, WRITES, ())
-    return choose_path(transaction, model, READS, ()) if method == "put" and path.is_direct else path
+    return choose_path(transaction, model, READS, ()) if method == "put" and path.is_fast else path
 
 
 def choose_delete_path(transaction: AsyncTransaction, model: ModelInfo[M], *, cascade: bool) -> AsyncCallPath[M]:

@@ -133,8 +133,8 @@ class AsyncSessionPath(AsyncCallPath[M]):
     ) -> T:
         def read(session: Session) -> T:
             result = work(Reader(session, self._model, load, for_update))
-            if (watcher := self._transaction.watcher) is not None:
-                watcher.watch(session.identity_map.values())
+            if (finder := self._transaction.unsaved_changes) is not None:
+                finder.watch(session.identity_map.values())
             return result
 
         return await read_in_session(self._transaction, self._model, read, rows=rows)

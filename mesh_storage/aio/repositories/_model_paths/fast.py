@@ -61,12 +61,12 @@ def _group_by_shape(rows: Sequence[Sent], by: Names) -> tuple[list[int], list[li
     return keyless, [group for _, group in sorted(by_shape.items(), key=repr)]
 
 
-class AsyncDirectPath(AsyncCallPath[M]):
+class AsyncFastPath(AsyncCallPath[M]):
     """Executes each call as SQL of the library's own, and returns detached objects."""
 
     __slots__ = ()
 
-    is_direct = True
+    is_fast = True
 
     async def find(
         self,
@@ -83,8 +83,8 @@ class AsyncDirectPath(AsyncCallPath[M]):
         if load:
             return (await self._load_objects(rows, load))[0]
         entity = model.one(rows[0])
-        if (watcher := self._transaction.watcher) is not None:
-            watcher.watch((entity,))
+        if (finder := self._transaction.unsaved_changes) is not None:
+            finder.watch((entity,))
         return entity
 
     async def select(
@@ -116,8 +116,8 @@ class AsyncDirectPath(AsyncCallPath[M]):
         if load or wanted < size:  # A page is returned whole, whereas a stream builds each object when it is needed.
             return rows, await self._load_objects(rows[:wanted], load)
         entities = self._model.load(rows)
-        if (watcher := self._transaction.watcher) is not None:
-            entities = watcher.watch_stream(entities)
+        if (finder := self._transaction.unsaved_changes) is not None:
+            entities = finder.watch_stream(entities)
         return rows, entities
 
     async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:
@@ -194,16 +194,16 @@ class AsyncDirectPath(AsyncCallPath[M]):
 
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any]) -> list[M]:
         entities = [*self._model.load(rows)]
-        watcher = self._transaction.watcher
-        if watcher is not None:
-            watcher.watch(entities)
+        finder = self._transaction.unsaved_changes
+        if finder is not None:
+            finder.watch(entities)
         if entities:
             for relationship in load:
                 loader = Related(self._model, relationship)
                 query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
                 related = loader.give(entities, await self._transaction.fetch_all(*query))
-                if watcher is not None:
-                    watcher.watch(related)
+                if finder is not None:
+                    finder.watch(related)
         return entities
 
     async def _add(self, entities: list[M]) -> list[M]:
