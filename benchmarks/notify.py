@@ -158,7 +158,10 @@ def format_table(results: dict[str, Any]) -> str:
     """Return the manual's table of the recorded results."""
     latency = results["latency"]
     rows = [
-        ["Median latency of `subscribe`", f"{latency['subscribe, notify'] / latency['subscribe']:.2f}"],
+        *(
+            [f"Median latency of `{name}`", f"{latency[f'{name}, notify'] / latency[name]:.2f}"]
+            for name in ("consume", "subscribe")
+        ),
         [f"Throughput of {_SENDERS} sending threads", _format_ratio(results["senders"])],
         ["Client and server CPU per event of a fleet of 10,000 nodes", _format_ratio(results["fleet"])],
     ]

@@ -83,8 +83,8 @@ def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     )
 
 
-def _replace_section(text: str, *tables: str, paragraph: str) -> str:
-    section = "\n\n".join([*tables, textwrap.fill(paragraph, _LINE_LENGTH, break_on_hyphens=False)])
+def _replace_section(text: str, *blocks: str, paragraph: str) -> str:
+    section = "\n\n".join([*blocks, textwrap.fill(paragraph, _LINE_LENGTH, break_on_hyphens=False)])
     text, count = _SECTION.subn(lambda _: f"\n\n{section}\n\n", text)
     if count != 1:
         raise ValueError(f"the page must have one section after {_MARKER}, but has {count}")
@@ -97,19 +97,17 @@ def update_readme(text: str, report: Report, fleets: Sequence[Result]) -> str:
 
 
 def update_performance(text: str, report: Report) -> str:
-    """Return the text of docs/performance.md with the details that the README leaves out."""
+    """Return the text of docs/performance.md with the README's figures, and the details that it leaves out."""
     read = report.comparison("get one message", "psycopg")
     bulk = report.comparison("add 10,000 nodes and 50,000 routes", "psycopg, COPY")
     alone = [workload_name(operation, 1, kind) for operation in (HEARTBEAT, STORE, READ) for kind in ("thread", "task")]
     loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
-    latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
     paragraph = (
         f"Reading one message takes {read.cpu_ratio:.1f} times the client CPU of psycopg, and nodes and routes load at "
         f"{format_throughput(bulk)} times the speed of COPY. A single caller loses up to {loss:.0%} of its throughput "
-        "to automatic batching. By default, `consume` polls, and its median latency is "
-        f"{latency['consume'] / latency['consume, notify']:.0f} times that with `notify`."
+        "to automatic batching."
     )
-    return _replace_section(text, paragraph=paragraph)
+    return _replace_section(text, _format_figures(report), "## Where the library is slower", paragraph=paragraph)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -11,11 +11,12 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import MACADDR
 from sqlalchemy.ext.orderinglist import ordering_list
 from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
+from sqlalchemy.orm.attributes import flag_modified
 
-from mesh_storage import ConflictError, InvalidInputError, Mesh, MeshStorageError, Node, Route
+from mesh_storage import ConflictError, InvalidInputError, LogEntry, Mesh, MeshStorageError, Message, Node, Route
 from tests.docs.conftest import run
 from tests.docs.test_documents import BLOCKS
-from tests.support.helpers import node
+from tests.support.helpers import ids, message, node
 
 
 @pytest.fixture
@@ -328,3 +329,59 @@ def test_refresh_unloads_a_relationship_unless_it_is_named(uow):
     assert "mesh" in sa.inspect(member).unloaded
     uow.session.refresh(member, ["mesh"])
     assert vars(member)["mesh"].name == "office"
+
+
+def test_custom_status_needs_the_prefix(storage):
+    assert storage.nodes.add(node(status="STATUS_DRAINING")).status == "STATUS_DRAINING"
+    with pytest.raises(InvalidInputError, match="STATUS_"):
+        storage.nodes.add(node("b", status="draining"))
+
+
+def test_delete_many_deletes_several_nodes_by_id(storage):
+    *deleted, kept = storage.nodes.add_many(map(node, "abc"))
+    assert storage.nodes.delete_many(Node.id.in_(ids(deleted))) == 2
+    assert ids(storage.nodes.list()) == [kept.id]
+
+
+def test_flag_modified_forces_a_new_version(storage):
+    gateway = storage.nodes.add(node())
+    version = gateway.row_version
+    flag_modified(gateway, "name")
+    assert storage.nodes.update(gateway).row_version != version
+
+
+def test_write_of_a_child_reaches_its_siblings_only_through_a_changed_collection(storage, define):
+    tags = define("tags", fee_id=mapped_column(sa.Integer))
+    owners = define("owners")
+    fees = define(
+        "fees",
+        owner_id=mapped_column(sa.ForeignKey("owners.id")),
+        owner=relationship(owners, backref="fees"),
+        tags=relationship(tags, primaryjoin="Fees.id == foreign(Tags.fee_id)"),
+    )
+    written, sibling = fees(id=1, tags=[]), fees(id=2, tags=[])
+    owner = storage.repository(owners).add(owners(id=1, fees=[written, sibling]))
+    sibling.tags.append(tags(id=1))
+    storage.repository(fees).update(written)
+    assert storage.repository(tags).count() == 0
+
+    fees(id=3, owner=owner)
+    storage.repository(fees).add(fees(id=4, owner=owner))
+    assert (ids(storage.repository(fees).list()), storage.repository(tags).count()) == ([1, 2, 3, 4], 1)
+
+
+def test_model_repositories_of_messages_and_log_entries_need_every_column(storage):
+    with pytest.raises(InvalidInputError, match="timestamp"):
+        storage.repository(Message).add(message(1))
+    storage.messages.store(message(1))
+
+    storage.consensus_log.append(1, 1, b"binary")
+    entry = storage.repository(LogEntry).get((1, 1))
+    assert (entry.entry, entry.data) == (None, b"binary")
+    assert storage.consensus_log.get(1).entry == b"binary"
+
+
+def test_send_many_queues_the_stored_messages_last(storage):
+    storage.messages.store(message(1))
+    storage.messages.send_many(map(message, (1, 2, 3)))
+    assert ids(storage.messages.claim("b", limit=3)) == ["m-2", "m-3", "m-1"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import shutil
 from pathlib import Path
@@ -11,10 +12,11 @@ import pytest
 
 from benchmarks import readme
 from benchmarks.harness.report import Report
-from mesh_storage import MeshStorage, Node, NotFoundError
+from mesh_storage import Mesh, MeshStorage, Node, NotFoundError, Route
+from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models.aggregates import AGGREGATES
-from tests.docs.conftest import DOCS
-from tests.support.helpers import message
+from tests.docs.conftest import DOCS, run
+from tests.support.helpers import ids, message, node
 
 TEXT = readme.README.read_text(encoding="utf-8")
 LINK = re.compile(r"\]\(([^)]+)\)")
@@ -23,6 +25,19 @@ CALLS = {
     repository: CODE.findall(cells) for repository, cells in re.findall(r"^\| `(\w+)`[^|]*(.*)", TEXT, re.MULTILINE)
 }
 """The calls in each repository's row of the README, with the writes first."""
+REPORT_METRICS = """
+import sys
+from opentelemetry import metrics
+from opentelemetry.sdk.metrics import MeterProvider, export
+from mesh_storage import MeshStorage, Telemetry
+
+metrics.set_meter_provider(MeterProvider([reader := export.InMemoryMetricReader()]))
+url = sys.argv[1]
+{}
+storage.nodes.count()
+print(reader.get_metrics_data())
+storage.close()
+"""
 
 
 def test_readme_figures_match_recorded_results(tmp_path: Path) -> None:
@@ -72,6 +87,49 @@ def test_readme_describes_the_calls_that_repositories_share(mesh_storage: MeshSt
         if not is_log:
             with pytest.raises(NotFoundError):
                 repository.delete(key)
+
+
+def find_feature_code(extra):
+    (cell,) = re.findall(rf"^\| \[.* \| `{extra}` \| (.*) \|$", TEXT, re.MULTILINE)
+    return CODE.findall(cell)
+
+
+def test_readme_line_opens_an_async_storage(storage, mesh_storage_url):
+    added = storage.nodes.add(node())
+    (line,) = find_feature_code("async")
+    names = {"AsyncMeshStorage": AsyncMeshStorage, "url": mesh_storage_url}
+    exec(f"async def main():\n    {line.replace('await', 'return await')}", names)  # noqa: S102
+    assert ids(asyncio.run(names["main"]())) == [added.id]
+
+
+def test_readme_line_reports_to_the_global_meter_provider(mesh_storage_url):
+    (line,) = find_feature_code("otel")
+    status, said = run("python", "-c", REPORT_METRICS.format(line), mesh_storage_url)
+    assert status == 0, said
+    assert "nodes.count" in said
+
+
+def test_readme_line_reads_from_redis(storage, redis_url):
+    create, read = find_feature_code("redis")
+    names = {"storage": storage, "node": storage.nodes.add(node())}
+    exec(create.replace("redis://localhost", redis_url), names)  # noqa: S102
+    assert eval(read, names).id == names["node"].id  # noqa: S307
+
+
+@pytest.mark.parametrize("allow_join", [False, True])
+def test_protected_mesh_admits_its_key_only_with_allow_join(storage, allow_join):
+    mesh = storage.meshes.add(Mesh(name="office", allow_join=allow_join))
+    storage.meshes.set_join_key(mesh.id, "secret")
+    assert [storage.meshes.admits(mesh.id, key) for key in ("secret", "a guess")] == [allow_join, False]
+
+
+def test_for_node_omits_incoming_routes_by_default(storage):
+    hub, edge = storage.nodes.add_many([node("hub"), node("edge")])
+    incoming, two_way = storage.routes.add_many(
+        Route(source_node_id=edge.id, target_node_id=hub.id, bidirectional=is_two_way) for is_two_way in (False, True)
+    )
+    assert ids(storage.routes.for_node(hub.id)) == [two_way.id]
+    assert set(ids(storage.routes.for_node(hub.id, direction="both"))) == {incoming.id, two_way.id}
 
 
 def test_front_page_links_to_every_page() -> None:

@@ -8,10 +8,11 @@ from sqlalchemy import func, select
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_object_session
 
-from mesh_storage import MeshStorageError, Node, UnavailableError
+from mesh_storage import MeshStorageError, Node, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import assert_eventually
-from tests.support.helpers import node, opened
+from tests.docs.test_documents import BLOCKS
+from tests.support.helpers import logged, node, opened
 
 WAITING = """
     SELECT FROM pg_locks JOIN pg_database ON oid = database WHERE NOT granted AND datname = current_database()
@@ -138,3 +139,20 @@ def test_error_of_a_bulk_method_must_be_caught_around_a_savepoint(storage, has_o
         with suppress(IntegrityError), uow.savepoint() if has_own_block else nullcontext():
             uow.session.bulk_insert_mappings(Node, [{"name": "a", "ip_address": "::1"}])
     assert storage.nodes.count() == expected
+
+
+@pytest.mark.parametrize(
+    ("pool_timeout", "timeout", "expected"), [(0.05, None, UnavailableError), (60, 0.05, StorageTimeoutError)]
+)
+def test_shorter_limit_decides_the_error_of_a_full_pool(mesh_storage_url, pool_timeout, timeout, expected):
+    with opened(mesh_storage_url, pool_size=1, pool_timeout=pool_timeout) as storage, storage.begin() as uow:
+        uow.nodes.count()
+        with pytest.raises(expected, match="pooled connection") as raised, storage.begin(timeout=timeout) as other:
+            other.nodes.count()
+    assert raised.value.retryable
+
+
+def test_mock_example_logs_no_warning(storage, caplog):
+    (example,) = [block.text for block in BLOCKS if block.document == "testing.md" and "patch.object" in block.text]
+    exec(compile(example, "mock_example.py", "exec"), {"storage": storage})  # noqa: S102
+    assert logged(caplog, "direct_write") == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -12,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
-from mesh_storage import LogEntry, MeshStorage, Message, Node, schema
+from mesh_storage import InvalidInputError, LogEntry, Mesh, MeshStorage, Message, Node, schema
 from mesh_storage.testing import RouteFactory
 from tests.docs.conftest import DOCS, run
 from tests.support.schema_helpers import Connection
@@ -328,3 +329,83 @@ def test_replacement_keeps_omitted_columns_unless_a_flush_deletes_the_node(stora
             uow.session.flush()
         uow.session.add(Node(id=node.id, name="gw-1", ip_address="::2", **columns))
     assert (storage.nodes.get(node.id).public_key, storage.routes.count()) == expected
+
+
+@pytest.mark.parametrize("public_key", ["", None])
+def test_replacement_of_a_mesh_stores_none_as_null(storage, public_key):
+    mesh = storage.meshes.add(Mesh(name="office", public_key="revoked"))
+    with suppress(InvalidInputError), storage.begin() as uow:
+        uow.session.delete(uow.session.get(Mesh, mesh.id))
+        uow.session.add(Mesh(id=mesh.id, name="office", public_key=public_key, status=None))
+    stored = storage.meshes.get(mesh.id)
+    assert (stored.public_key, stored.status) == (("revoked", mesh.status) if public_key is None else ("", None))
+
+
+PAY_TWICE = """
+import time
+from contextlib import suppress
+
+from sqlalchemy import event, text
+from sqlalchemy.orm import sessionmaker
+
+from mesh_storage import MeshStorage, UnavailableError
+
+def pay(uow, reference):
+    uow.session.execute(text("INSERT INTO payments (reference) VALUES (:reference)"), {"reference": reference})
+
+def pay_and_linger(uow):
+    pay(uow, "late")
+    uow.commit()
+    time.sleep(delays.pop())
+
+def announce(_):
+    if failures:
+        raise failures.pop()
+
+delays = [0, 1.1]
+failures = [UnavailableError()]
+event.listen(sessions := sessionmaker(), "after_commit", announce)
+with MeshStorage.open(session_class=sessions) as storage:
+    with suppress(UnavailableError):
+        storage.run(lambda uow: pay(uow, "listener"))
+    storage.run(pay_and_linger, timeout=1, within=30)
+    storage.run(lambda uow: pay(uow, "intact"))
+"""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("version", "expected"), [("0.10.3", [("late", [3, 4]), ("listener", [1, 2])]), (None, [])])
+def test_check_from_0_10_3_lists_the_work_that_was_stored_twice(mesh_storage_url, raw, tmp_path, version, expected):
+    if version:
+        extract_commit(RELEASES[version][0], tmp_path)
+    raw.execute("CREATE TABLE payments (id serial PRIMARY KEY, reference text)")
+    status, said = run("python", "-c", PAY_TWICE, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    assert status == 0, said
+    assert sorted(run_check(raw, "Work that was stored twice")) == expected
+
+
+INSTALL_A_SNAPSHOT = """
+from mesh_storage import MeshStorage
+
+with MeshStorage.open() as storage:
+    storage.consensus_log.install_snapshot(100, 2, b"state")
+"""
+
+
+@pytest.mark.heavy
+def test_steps_from_0_10_3_find_and_restore_deleted_entries(storage, mesh_storage_url, raw, tmp_path):
+    log = storage.consensus_log
+    entries = "SELECT 2, index, to_jsonb(index) FROM generate_series(1, 102) AS index"
+    raw.execute(f"INSERT INTO mesh_consensus_log (term, index, entry) {entries}")
+    raw.execute("DELETE FROM mesh_consensus_log WHERE index <= 100")  # The Go service compacts in this way.
+    storage.backup(tmp_path / "backup")
+    (previous := tmp_path / "previous").mkdir()
+    extract_commit(RELEASES["0.10.3"][0], previous)
+    assert run("python", "-c", INSTALL_A_SNAPSHOT, cwd=previous, MESH_STORAGE_URL=mesh_storage_url) == (0, "")
+
+    assert (log.range(log.snapshot().index + 1, 200), log.verify()) == ([], [])
+    with MeshStorage.open("memory:") as backup:
+        backup.restore(tmp_path / "backup", overwrite=True)
+        log.append_many(backup.consensus_log.range(log.snapshot().index + 1, 200))
+    assert [(entry.index, entry.entry) for entry in log.range(1, 200)] == [(101, 101), (102, 102)]
+    assert log.verify() == []
