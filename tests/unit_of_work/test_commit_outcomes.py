@@ -8,9 +8,10 @@ import psycopg
 import pytest
 from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import OperationalError
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from mesh_storage import (
+    AlreadyExistsError,
     ConflictError,
     InvalidInputError,
     MeshStorage,
@@ -240,6 +241,32 @@ def test_block_that_catches_the_error_of_an_after_commit_listener_is_not_retried
 
     with pytest.raises(MeshStorageError, match="the last commit is stored") as raised:
         connect(session_class=fail_with("after_commit", UnavailableError())).run(work)
+    assert (raised.value.committed, count()) == ("unknown", 1)
+
+
+@pytest.mark.parametrize("name", ["after_commit", "after_transaction_end"])
+def test_unrelated_error_keeps_its_outcome_once_the_session_is_usable_again(connect, count, name):
+    with connect().unit_of_work() as uow:
+        uow.session.add(Payment(id=-1))
+        uow.session.flush()
+        with listening(name, lambda *_: 1 / 0, Session), pytest.raises(ZeroDivisionError):
+            uow.commit()
+        uow.session.close()
+        with pytest.raises(AlreadyExistsError) as raised:
+            uow.repository(Payment).add(Payment(id=-1))
+    assert (raised.value.committed, count()) == ("no", 1)
+
+
+def test_driver_error_of_a_listener_is_not_retried_although_the_session_is_closed(connect, count):
+    def work(uow):
+        try:
+            pay_and_commit(uow)
+        finally:
+            uow.session.close()
+
+    error = OperationalError("SELECT 1", None, psycopg.errors.AdminShutdown())
+    with pytest.raises(UnavailableError) as raised:
+        connect(session_class=fail_with("after_commit", error)).run(work)
     assert (raised.value.committed, count()) == ("unknown", 1)
 
 

@@ -29,6 +29,7 @@ class Account(Base):
     status = sa.Column(sa.Text)
     seen = sa.Column(sa.DateTime(timezone=True))
     tags = sa.Column(MutableList.as_mutable(ARRAY(sa.Text)), default=list)
+    owners = sa.Column(sa.PickleType)
     fees = orm.relationship("Fee", back_populates="account")
 
 
@@ -132,6 +133,27 @@ def test_retry_warns_of_a_child_that_the_failed_attempt_has_not_flushed(storage,
 
     retry(charge)
     assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
+
+
+class Owner(str):
+    __slots__ = ()
+    __hash__ = None
+
+    def __repr__(self):
+        raise orm.exc.DetachedInstanceError
+
+
+class Team:
+    __repr__ = Owner.__repr__
+
+
+def test_retry_stores_values_that_cannot_be_printed_or_hashed(storage, retry, caplog):
+    account = read(storage)
+    account.status = Owner("ops")
+    account.owners = [Team(), Owner("ops")]
+    retry(lambda uow: uow.session.add(account))
+    stored = read(storage)
+    assert (stored.status, len(stored.owners), list_warned(caplog)) == ("ops", 2, [])
 
 
 def test_add_after_a_savepoint_warns_of_its_child(storage, caplog):
