@@ -63,7 +63,7 @@ _MEASUREMENTS = {
     },
     "cache": {"cache: hits": ("time to read a setting from the cache, relative to the database", "{:.1f}")},
     "queue measurements": {
-        "queue: send": ("`send` relative to `store`", "{:.1f}"),
+        "queue: send": ("time of `send` relative to `store`", "{:.1f}"),
         "queue: idle server": (
             "server CPU for an idle process with a mirror of five repositories, two leases and three consumers",
             "{:.2f}% of a core",

@@ -78,8 +78,8 @@ def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
         f"for bulk work.** Run at least two processes, and [plan](docs/scaling.md) for **{sockets:,} nodes per "
         f"process** over WebSockets, or {polls:,} over HTTP, with a heartbeat every 30 s and a command every minute. "
         "When a process or the database restarts, expect up to a minute of failed requests and delays, but no lost "
-        "command. In all measurements, the client and PostgreSQL shared "
-        f"{report.machine['CPUs']} cores ({report.machine['Processor']}), so measure your own."
+        f"command. The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), "
+        "and some ratios vary by a third between days, so measure your own."
     )
 
 
