@@ -82,6 +82,8 @@ def test_unprivileged_role_reads_from_primary_until_standby_checkpoints_after_fa
     with opens(own_servers, url=url, replica_url=replica_url, replica_timeout=1.0) as storage:
         assert read(storage)[1] == other.port
         fail_over(own_servers, storage, other)
+        # The storage trusts the old primary's timeline for one second, and a fast machine finishes this test sooner.
+        storage.position()
         position = put(storage, b"new")
         own_servers.await_replay(other)
         assert read(storage, after=position) == (b"new", new.port)
