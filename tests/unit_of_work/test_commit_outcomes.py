@@ -244,6 +244,19 @@ def test_block_that_catches_the_error_of_an_after_commit_listener_is_not_retried
     assert (raised.value.committed, count()) == ("unknown", 1)
 
 
+def test_block_that_catches_an_interrupt_of_an_after_commit_listener_reports_an_unknown_outcome(connect, count):
+    class Interrupt(BaseException):
+        """Like a cancellation, this is not an `Exception`."""
+
+    def work(uow):
+        with suppress(Interrupt):
+            pay_and_commit(uow)
+
+    with pytest.raises(MeshStorageError) as raised:
+        connect(session_class=fail_with("after_commit", Interrupt())).run(work)
+    assert (raised.value.committed, count()) == ("unknown", 1)
+
+
 @pytest.mark.parametrize("name", ["after_commit", "after_transaction_end"])
 def test_unrelated_error_keeps_its_outcome_once_the_session_is_usable_again(connect, count, name):
     with connect().unit_of_work() as uow:
