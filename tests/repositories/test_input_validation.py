@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any
@@ -16,6 +17,7 @@ from mesh_storage import InvalidInputError, MeshStorage, Message, Node, UnitOfWo
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import public_name
 from mesh_storage.testing import MeshFactory, MessageFactory, NodeFactory, RouteFactory
+from tests.support.helpers import listening
 
 A, B = f"node_{'0' * 26}", f"node_{'1' * 26}"
 STATUS = ["lost", "", "STATUS_lost", "STATUS_", "STATUS_UP\n", "STATUS_ÄNDERUNG", f"STATUS_{'X' * 249}", 5]
@@ -162,6 +164,18 @@ def test_omitted_field_is_reported_as_missing(storage: MeshStorage, count: int) 
         storage.nodes.add_many(Node(name=str(number)) for number in range(count))
     with pytest.raises(InvalidInputError, match=r"Message\.content is missing"):
         storage.messages.send_many(Message(id=str(number), from_node="a", to_node="b") for number in range(count))
+
+
+@pytest.mark.parametrize("path", ["fast", "session"])
+def test_first_omitted_field_is_reported_in_column_order(storage: MeshStorage, path: str) -> None:
+    values = {"id": "m", "from_node": "a", "to_node": "b", "content": b"", "timestamp": 1, "queued": False}
+    given: dict[str, Any] = {}
+    with listening("after_insert", lambda *_: None, Message) if path == "session" else nullcontext():
+        for name, value in values.items():
+            with pytest.raises(InvalidInputError, match=rf"Message\.{name} is missing"):
+                storage.repository(Message).add(Message(**given))
+            given[name] = value
+        assert storage.repository(Message).add(Message(**given)).id == "m"
 
 
 @pytest.mark.parametrize("function", [schema.current, schema.examine])
