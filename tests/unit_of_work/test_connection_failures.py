@@ -43,6 +43,7 @@ from tests.support.helpers import (
     backlog,
     end_session,
     keys,
+    listening,
     logged,
     put,
     send,
@@ -223,6 +224,25 @@ def test_transaction_timeout_is_enforced_when_server_is_frozen(
         after(uow)
     health = local.health()
     assert (health.ok, health.pool_in_use) == (True, 0)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("api", ["sync", "asyncio"])
+@repeat_if_slow
+def test_transaction_timeout_is_enforced_when_new_connection_is_frozen(api: str) -> None:
+    with opener(api) as opens, opens("memory:") as local:
+        with local.begin() as other:
+            backend(other)  # This takes the only connection, so that the next unit of work must open one.
+            with (
+                standing_still() as freeze,
+                listening("connect", lambda connection, _: freeze(connection.info.backend_pid)),
+                pytest.raises(StorageTimeoutError) as raised,
+                local.begin(timeout=0.5) as uow,
+            ):
+                write(uow)
+        assert (raised.value.committed, raised.value.retryable) == ("no", True)
+        health = local.health()
+        assert (health.ok, health.pool_in_use) == (True, 0)
 
 
 @pytest.mark.timing
