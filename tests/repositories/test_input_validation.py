@@ -167,7 +167,7 @@ def test_omitted_field_is_reported_as_missing(storage: MeshStorage, count: int) 
 
 
 @pytest.mark.parametrize("path", ["fast", "session"])
-def test_first_omitted_field_is_reported_in_column_order(storage: MeshStorage, path: str) -> None:
+def test_missing_fields_are_reported_in_column_order(storage: MeshStorage, path: str) -> None:
     values = {"id": "m", "from_node": "a", "to_node": "b", "content": b"", "timestamp": 1, "queued": False}
     given: dict[str, Any] = {}
     with listening("after_insert", lambda *_: None, Message) if path == "session" else nullcontext():

@@ -52,7 +52,7 @@ from tests.support.helpers import (
 from tests.support.processes import eventually, frozen, has_ended
 from tests.support.repository_calls import Work
 from tests.support.tcp_proxy import Relay, relayed
-from tests.support.timing import repeat_if_slow, warm_up, within
+from tests.support.timing import TooSlowError, repeat_if_slow, warm_up, within
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -232,7 +232,7 @@ def test_transaction_timeout_is_enforced_when_server_is_frozen(
 def test_transaction_timeout_is_enforced_when_new_connection_is_frozen(api: str) -> None:
     with opener(api) as opens, opens("memory:") as local:
         with local.begin() as other:
-            backend(other)  # This takes the only connection, so that the next unit of work must open one.
+            backend(other)  # This takes the only open connection, so that the next unit of work must open one.
             with (
                 standing_still() as freeze,
                 listening("connect", lambda connection, _: freeze(connection.info.backend_pid)),
@@ -243,6 +243,33 @@ def test_transaction_timeout_is_enforced_when_new_connection_is_frozen(api: str)
         assert (raised.value.committed, raised.value.retryable) == ("no", True)
         health = local.health()
         assert (health.ok, health.pool_in_use) == (True, 0)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("api", ["sync", "asyncio"])
+@repeat_if_slow
+def test_connection_that_opens_just_after_the_timeout_is_kept(api: str) -> None:
+    connected: list[int] = []
+
+    def connect_slowly(connection: Any, _: object) -> None:
+        connected.append(connection.info.backend_pid)
+        time.sleep(0.5)
+        pause = ExitStack()  # The next response takes as long as that of a distant server.
+        pause.enter_context(frozen(connected[-1]))
+        threading.Timer(0.03, pause.close).start()
+
+    with opener(api) as opens, opens("memory:") as local, local.begin() as other:
+        backend(other)  # This takes the only open connection, so that the next unit of work must open one.
+        with (
+            listening("connect", connect_slowly),
+            within(0.85),
+            pytest.raises(StorageTimeoutError),
+            local.begin(timeout=0.5) as uow,
+        ):
+            write(uow)
+        if not connected:
+            raise TooSlowError("the timeout expired before the server accepted the connection")
+        assert connected == [local.run(backend)]
 
 
 @pytest.mark.timing
