@@ -19,6 +19,11 @@ Loaded = tuple[_State, RelationshipProperty[Any]]
 """A relationship of one object."""
 
 
+def is_query(relationship: RelationshipProperty[Any]) -> bool:
+    """Return whether a collection is never loaded, and holds only its pending changes."""
+    return relationship.lazy in ("dynamic", "write_only")
+
+
 def list_related(attributes: Mapping[str, Any], relationship: RelationshipProperty[Any]) -> list[Any]:
     """Return the objects that a relationship holds in an object's `__dict__`, without loading any."""
     value = attributes.get(relationship.key)
@@ -90,6 +95,20 @@ def changed_relationships(attributes: Mapping[str, Any]) -> list[str]:
         and not relationship.viewonly
         and (state.has_identity or any(related is not None for related in state.attrs[relationship.key].history.added))
     ]
+
+
+def with_related(given: list[Any]) -> list[Any]:
+    """Return the given objects and all objects reachable through their modified relationships."""
+    found = {id(entity): entity for entity in given}
+    pending = list(given)
+    while pending:
+        state = instance_state(pending.pop())
+        for name in changed_relationships(state.dict):
+            for related in state.attrs[name].history.sum():
+                if related is not None and id(related) not in found:
+                    found[id(related)] = related
+                    pending.append(related)
+    return list(found.values())
 
 
 def find_nested_changes(attribute_dicts: Iterable[dict[str, Any]]) -> list[Any]:

@@ -23,6 +23,8 @@ from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.errors import InvalidInputError
 
 _ABSENT = object()
+_Owners = dict[State, bool]
+"""The objects to which a row was assigned, and whether each has exchanged another read for the representative."""
 
 
 class _MergedChange(NamedTuple):
@@ -112,16 +114,17 @@ class DuplicateReads:
                     groups[self._representatives.get(state, state), change.relationship].append(change)
         return groups
 
-    def _find_new_owners(self, changes: Iterable[RelationshipChange]) -> defaultdict[tuple[State, str], list[State]]:
+    def _find_new_owners(self, changes: Iterable[RelationshipChange]) -> defaultdict[tuple[State, str], _Owners]:
         """Return the objects to which each row was assigned, by the row's representative and the name of its backref.
 
         The backref itself no longer records the assignment if an earlier call has flushed its object.
         """
-        owners = defaultdict[tuple[State, str], list[State]](list)
+        owners = defaultdict[tuple[State, str], _Owners](dict)
         for change in changes:
             if change.backref is not None:
+                exchanged = {*change.added} & {*self._represent(change.deleted)}
                 for item in self._represent(change.added):
-                    owners[item, change.backref].append(change.state)
+                    owners[item, change.backref][change.state] = item in exchanged
         return owners
 
     def _combine(
@@ -129,7 +132,7 @@ class DuplicateReads:
         state: State,
         relationship: RelationshipProperty[Any],
         changes: list[RelationshipChange],
-        owners: list[State],
+        owners: _Owners,
     ) -> _MergedChange:
         """Combine the changes of one relationship.
 
@@ -142,6 +145,8 @@ class DuplicateReads:
         deleted = self._represent(item for change in changes for item in change.deleted)
         if not relationship.uselist:
             is_cleared = any(not change.current for change in changes)
+            if is_cleared and not assigned:  # A flush or rollback may have erased the assignment of the session's read.
+                assigned = self._represent(owner for owner, has_exchanged in owners.items() if has_exchanged)
             if len(assigned) > 1 or (assigned and is_cleared and not relationship.back_populates):
                 raise _contradiction(state, relationship.key)
             unchanged = self._represent(item for change in changes for item in change.unchanged)
