@@ -1,10 +1,12 @@
 """A write that repeats an edit from before a rollback logs `kept_edit`, and working programs log nothing."""
 
 import gc
+import tracemalloc
 import weakref
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 import sqlalchemy as sa
@@ -31,6 +33,13 @@ class Account(Base):
     tags = sa.Column(MutableList.as_mutable(ARRAY(sa.Text)), default=list)
     owners = sa.Column(sa.PickleType)
     fees = orm.relationship("Fee", back_populates="account")
+    notices = orm.relationship("Notice", lazy="write_only")
+
+
+class Notice(Base):
+    __tablename__ = "notices"
+    id = sa.Column(sa.Integer, primary_key=True)
+    account_id = sa.Column(sa.ForeignKey("accounts.id"))
 
 
 class Fee(Base):
@@ -41,10 +50,16 @@ class Fee(Base):
 
 
 @pytest.fixture(scope="module", params=["sync", "asyncio"])
-def opened(request, mesh_storage_databases):
-    with mesh_storage_databases.fresh() as url, both_apis.opener(request.param) as opens, opens(url) as storage:
+def connect(request, mesh_storage_databases):
+    with mesh_storage_databases.fresh() as url, both_apis.opener(request.param) as opens:
         engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
         Base.metadata.create_all(engine)
+        yield partial(opens, url)
+
+
+@pytest.fixture(scope="module")
+def opened(connect):
+    with connect() as storage:
         yield storage
 
 
@@ -52,7 +67,7 @@ def opened(request, mesh_storage_databases):
 def storage(opened, monkeypatch):
     monkeypatch.setattr(call_sites, "_reported", Counter())
     with opened.begin() as uow:
-        uow.session.execute(sa.text("DELETE FROM fees; DELETE FROM accounts"))
+        uow.session.execute(sa.text("DELETE FROM notices; DELETE FROM fees; DELETE FROM accounts"))
         uow.session.add(Account(id=1))
     return opened
 
@@ -275,3 +290,114 @@ def test_rolled_back_objects_are_released(storage, save, mode):
     gc.collect()
     gc.collect()
     assert reference() is None
+
+
+def append_in_session(uow, account):
+    uow.session.add(account)
+    account.fees.append(Fee())
+    uow.state.find("rate")
+
+
+def append_and_update(uow, account):
+    account.fees.append(Fee())
+    uow.repository(Account).update(account)
+
+
+CHARGES = {
+    "add": lambda uow, account: uow.repository(Fee).add(Fee(account=account)),
+    "session": append_in_session,
+    "update": append_and_update,
+    "key": lambda uow, account: uow.repository(Fee).add(Fee(account_id=account.id)),
+}
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+@pytest.mark.parametrize("charge", CHARGES)
+def test_retry_warns_of_the_children_of_attempts_without_a_connection(storage, connect, caplog, charge, track_changes):
+    account = read(storage)
+    attempts = []
+
+    def work(uow):
+        attempts.append(1)
+        if len(attempts) == 3:
+            blocker.close()
+        CHARGES[charge](uow, account)
+
+    with connect(pool_size=1, pool_timeout=0.05) as small, ExitStack() as blocker:
+        blocker.enter_context(small.unit_of_work()).state.find("key")
+        small.run(work, within=30, track_changes=track_changes)
+    expected = (1, []) if charge == "key" else (len(attempts), ["Account.fees"])
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == expected
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_retry_warns_of_a_child_if_the_collection_loads_after_the_flush(storage, caplog, track_changes):
+    account = storage.repository(Account).get(1)
+    errors = [SerializationError()]
+
+    def charge(uow):
+        fee = Fee(account=account)
+        uow.session.add(fee)
+        uow.session.flush()
+        if isinstance(uow, both_apis.Blocking):
+            uow.session.run_sync(lambda _: account.fees)
+        assert fee in account.fees
+        if errors:
+            raise errors.pop()
+
+    storage.run(charge, track_changes=track_changes)
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (2, ["Account.fees"])
+
+
+def test_retry_with_a_collection_that_is_not_loaded_logs_nothing(storage, retry, caplog):
+    account = storage.repository(Account).get(1)
+
+    def charge(uow):
+        uow.session.add(Fee(account=account))
+        uow.session.flush()
+
+    retry(charge)
+    assert (storage.repository(Fee).count(), list_warned(caplog)) == (1, [])
+
+
+@pytest.mark.parametrize("link", ["backref", "write_only"])
+def test_stream_of_children_of_one_parent_needs_no_memory_per_child(storage, link):
+    def measure(uow, account):
+        for _ in range(4):
+            for _ in range(500):
+                account.notices.add(Notice()) if link == "write_only" else session.add(Fee(account=account))
+            uow.session.flush()
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    with storage.unit_of_work() as uow:
+        session = both_apis.unwrapped(uow.session)
+        account = uow.session.get(Account, 1)
+        tracemalloc.start()
+        try:
+            first, second = measure(uow, account), measure(uow, account)
+        finally:
+            tracemalloc.stop()
+    assert (second - first) / 2000 < 30
+
+
+@pytest.mark.parametrize("track_changes", [False, True])
+def test_run_releases_its_work_without_a_garbage_collection(storage, track_changes):
+    def charge(uow):
+        uow.session.add(Fee(account_id=1))
+
+    async def charge_async(uow):
+        uow.session.add(Fee(account_id=1))
+
+    is_async = isinstance(storage, both_apis.Blocking)
+    reference = weakref.ref(charge_async if is_async else charge)
+    gc.disable()
+    try:
+        result = both_apis.unwrapped(storage).run(reference(), track_changes=track_changes)
+        if is_async:
+            storage._wait(result)
+        storage.state.find("next")  # The event loop holds on to its last task until it runs another.
+        del charge, charge_async
+        assert reference() is None
+    finally:
+        gc.enable()
