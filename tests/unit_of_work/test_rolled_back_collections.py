@@ -14,11 +14,11 @@ from mesh_storage import AlreadyExistsError, InvalidInputError, SerializationErr
 from mesh_storage._util import call_sites
 from tests.support import both_apis
 from tests.support.app_migrations import migrate
-from tests.support.helpers import Undo, logged
+from tests.support.helpers import Undo, logged, trigger
 
 SAMPLE = """
     DELETE FROM audits; DELETE FROM readings; DELETE FROM disks; DELETE FROM hosts;
-    INSERT INTO hosts VALUES (-1), (-2);
+    INSERT INTO hosts (id) VALUES (-1), (-2);
     INSERT INTO disks (id, size, host_id) VALUES (-1, 1, -1), (-8, 8, -1);
     INSERT INTO readings (id, value, host_id) VALUES (-1, 1, -1)
 """
@@ -32,6 +32,7 @@ def define_models(lazy, *, has_backref=True):
 
     class Host(Base):
         __tablename__ = "hosts"
+        name = sa.Column(sa.Text)
 
     class Disk(Base):
         __tablename__ = "disks"
@@ -239,6 +240,42 @@ def test_collection_keeps_its_changes_from_before_the_work(storage, raw, models,
     values = {"add": [1, 2, 3], "remove": [2], "move": [1, 2]}[edit]
     assert list_readings(raw) == [(value, key) for value in values]
     assert logged(caplog, "kept_edit") == []
+
+
+@pytest.mark.parametrize("rollback", ["rollback", "savepoint", "retry"])
+def test_update_repeats_a_removal_from_before_the_work(storage, raw, models, rollback):
+    reading = storage.repository(models.Reading).get(-1, load=[models.Reading.host])
+    host = reading.host
+    host.readings.remove(reading)
+    repeat(storage, lambda uow: uow.repository(models.Host).update(host), rollback)
+    assert list_readings(raw) == []
+
+
+def test_child_without_a_backref_keeps_its_parent_if_the_flush_fails_before_it(storage, raw):
+    models = define_models("write_only", has_backref=False)
+    host = read_host(storage, models)
+    reading = models.Reading(value=2)
+    host.readings.add(reading)
+    host.name = "new"
+    conflict = "IF nextval('calls') = 1 THEN RAISE serialization_failure; END IF; RETURN NULL;"
+    with trigger(raw, conflict, "TRIGGER conflict AFTER UPDATE ON hosts"):
+        storage.run(
+            lambda uow: uow.repository(models.Audit).add(models.Audit(host=host, reading=reading)), track_changes=True
+        )
+    assert list_readings(raw) == [(1, -1), (2, -1)]
+
+
+def test_retry_stores_one_child_that_it_constructs_without_a_backref(storage, raw):
+    models = define_models("write_only", has_backref=False)
+    host = read_host(storage, models)
+
+    def work(uow):
+        reading = models.Reading(value=2)
+        host.readings.add(reading)
+        uow.repository(models.Audit).add(models.Audit(host=host, reading=reading))
+
+    repeat(storage, work, "retry")
+    assert list_readings(raw) == [(1, -1), (2, -1)]
 
 
 def test_child_that_the_work_only_appends_is_reported(storage, raw, models, caplog):
