@@ -91,10 +91,7 @@ def _step(report: Report, json_file: Path | None, name: str) -> Generator[None]:
 
 
 def _sizes(given: argparse.Namespace) -> list[int]:
-    sizes = [int(size) for size in given.rows.split(",") if size]
-    if given.quick:
-        sizes = [1_000, QUICK_ROWS]
-    return [*sizes, 10_000_000] if given.large else sizes
+    return [1_000, QUICK_ROWS] if given.quick else [int(size) for size in given.rows.split(",") if size]
 
 
 def _find_workloads() -> list[Workload]:
@@ -125,7 +122,6 @@ def _parser() -> argparse.ArgumentParser:
         metavar="N,N",
         help="table sizes for the growth benchmark; '' to skip it",
     )
-    parser.add_argument("--large", action="store_true", help="also measure with 10,000,000 messages")
     parser.add_argument(
         "--quick", action="store_true", help="run everything in a minute or two; the results are not meaningful"
     )

@@ -20,7 +20,7 @@ from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
 from benchmarks.page import RESULTS, format_throughput
 from benchmarks.workloads import readme_reads
-from benchmarks.workloads.direct_calls import HEARTBEAT, PSYCOPG, READ, STORE, UNBATCHED, workload_name
+from benchmarks.workloads.direct_calls import PSYCOPG
 
 README = Path(__file__).parents[1] / "README.md"
 PERFORMANCE = README.parent / "docs/performance.md"
@@ -73,13 +73,16 @@ def _format_figures(report: Report) -> str:
 def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     sockets = _find_planned_nodes(fleets, "WebSocket")
     polls = _find_planned_nodes(fleets, "HTTP")
+    latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
     return (
+        f"The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), and some "
+        "ratios vary by a third between days, so measure your own. Without `notify`, a consumer polls, and its median "
+        f"latency is {latency['consume']:.0f} ms. "
         "**The library is [slower than handwritten SQL](docs/performance.md) for single calls in a unit of work, and "
         f"for bulk work.** Run at least two processes, and [plan](docs/scaling.md) for **{sockets:,} nodes per "
         f"process** over WebSockets, or {polls:,} over HTTP, with a heartbeat every 30 s and a command every minute. "
         "When a process or the database restarts, expect up to a minute of failed requests and delays, but no lost "
-        f"command. The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), "
-        "and some ratios vary by a third between days, so measure your own."
+        "command."
     )
 
 
@@ -100,12 +103,11 @@ def update_performance(text: str, report: Report) -> str:
     """Return the text of docs/performance.md with the README's figures, and the details that it leaves out."""
     read = report.comparison("get one message", "psycopg")
     bulk = report.comparison("add 10,000 nodes and 50,000 routes", "psycopg, COPY")
-    alone = [workload_name(operation, 1, kind) for operation in (HEARTBEAT, STORE, READ) for kind in ("thread", "task")]
-    loss = max(0, *(1 - report.comparison(name, UNBATCHED).throughput_ratio for name in alone))
     paragraph = (
-        f"Reading one message takes {read.cpu_ratio:.1f} times the client CPU of psycopg, and nodes and routes load at "
-        f"{format_throughput(bulk)} times the speed of COPY. A single caller loses up to {loss:.0%} of its throughput "
-        "to automatic batching."
+        f"Reading one message takes {read.cpu_ratio:.1f} times the client CPU of psycopg on one open connection, but "
+        "[fewer instructions than with a pool](../benchmarks/README.md#regressions). `add_many` loads 10,000 nodes and "
+        f"50,000 routes at {format_throughput(bulk)} times the speed of COPY. Both sides generate the ids and use one "
+        "transaction, but only the library builds objects and reads their generated values."
     )
     return _replace_section(text, _format_figures(report), "## Where the library is slower", paragraph=paragraph)
 

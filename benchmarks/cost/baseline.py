@@ -12,6 +12,9 @@ from psycopg_pool import ConnectionPool
 from pydantic_core import from_json, to_json
 
 from benchmarks.cost.calls import CONTENT, DOCUMENT, NODE, ROWS, Call, new_name
+from mesh_storage.models.base import new_id, new_ids
+
+_NODES = "nodes (node_id, node_name, ip_address)"
 
 
 def build_calls(url: str) -> dict[str, Call]:
@@ -54,14 +57,13 @@ def build_calls(url: str) -> dict[str, Call]:
         claimed = execute(sql, ["b"]).fetchone()
         execute("DELETE FROM mesh_deliveries WHERE message_id = %s AND receiver = %s AND token = %s", claimed[:3])
 
-    def add(target: str, count: int, *generators: Call) -> Call:
-        arrays = ", ".join(["%b::text[]"] * (len(generators) + 1))
+    def add(target: str, count: int, *build_ids: Call) -> Call:
+        arrays = ", ".join(["%b::text[]"] * (len(build_ids) + 2))
         return write(
             f"INSERT INTO {target} SELECT * FROM unnest({arrays}) RETURNING *",
-            lambda: [*([new() for _ in range(count)] for new in generators), ["192.0.2.1"] * count],
+            lambda: [*(build() for build in build_ids), [new_name() for _ in range(count)], ["192.0.2.1"] * count],
         )
 
-    new_id = map("node_{:026}".format, itertools.count(10**6)).__next__
     return {
         "get message": read("SELECT * FROM mesh_messages WHERE id = %s", "1"),
         "store message": write(
@@ -98,7 +100,8 @@ def build_calls(url: str) -> dict[str, Call]:
             *("new", 0, "linux"),
         ),
         "claim and ack (direct)": unit(claim_and_ack, autocommit=True),
-        "add 100 nodes": add("nodes (node_id, node_name, ip_address)", 100, new_id, new_name),
-        "add 1,000 nodes": add("nodes (node_id, node_name, ip_address)", 1000, new_id, new_name),
-        "add 1,000 devices": add("devices (name, ip_address)", 1000, new_name),
+        # The ids come from the function that the library uses for this number of nodes.
+        "add 100 nodes": add(_NODES, 100, lambda: [new_id("node") for _ in range(100)]),
+        "add 1,000 nodes": add(_NODES, 1000, lambda: new_ids("node", 1000)),
+        "add 1,000 devices": add("devices (name, ip_address)", 1000),
     }

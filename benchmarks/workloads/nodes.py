@@ -1,13 +1,10 @@
 """Time the first and the thousandth (or last) page of node listings, with small and large node tables.
 
-python -m benchmarks.workloads.nodes [--sizes 10000 1000000]
-
-The benchmark fills a bundled server that runs in RAM, and prints the results as a Markdown table.
+The benchmark fills a bundled server that runs in RAM.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import time
 from collections.abc import Callable, Sequence
@@ -115,13 +112,3 @@ def table(listings: Listings) -> str:
         for name in next(iter(listings.values()))
     ]
     return markdown.table(["Filter and sort order", *(f"{size} nodes" for size in listings)], rows)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Time node listings.")
-    parser.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="node counts, in ascending order")
-    print(table(measure_listings(parser.parse_args().sizes)))
-
-
-if __name__ == "__main__":
-    main()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
 
@@ -39,6 +40,24 @@ def test_calls_are_compared_with_their_own_baselines():
     counts = {"get node": 61, "get state": 59, "add 1,000 nodes": 1000, "add 1,000 devices": 2400}
     misses = find_misses({name: Cost(1, 1, n) for name, n in counts.items()}, dict.fromkeys(counts, Cost(1, 1, 100)))
     assert [miss.split(" times")[0] for miss in misses] == ["get node takes 0.610", "add 1,000 devices takes 2.400"]
+
+
+@pytest.mark.parametrize(
+    ("layouts", "exceeded"),
+    [([""], ""), (["put", ""], ""), (["put", "put page", "page"], ""), (["put page", "put", "put", "page put"], "put")],
+)
+def test_gate_fails_only_for_a_limit_that_every_layout_exceeds(layouts, exceeded, monkeypatch):
+    counted = []
+
+    def check(*_arguments, layout):
+        counted.append(layout)
+        return {name: name for name in layouts[layout].split()}
+
+    monkeypatch.setattr(command.shutil, "which", lambda name: name if name == "valgrind" else None)
+    monkeypatch.setattr(command, "_check", check)
+    with pytest.raises(SystemExit, match=f"^{exceeded}$") if exceeded else nullcontext():
+        command.main(["--against", ""])
+    assert counted == [*range(len(layouts))]
 
 
 @pytest.mark.parametrize(("valgrind", "remedy"), [(None, "apt-get install valgrind"), ("valgrind", "--against ''")])

@@ -4,27 +4,44 @@ The server's log is the witness, so the comparison does not depend on a driver o
 """
 
 import re
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
+import psycopg
 import pytest
+import ulid
+from psycopg_pool import ConnectionPool
 
 from benchmarks.baselines import queues
+from benchmarks.cost import baseline as counted_baseline
 from benchmarks.harness.comparison import WARM_UP_CALLS
 from benchmarks.harness.database import durable_database
-from benchmarks.workloads import aio, application_models, raft, readme_reads, single, versions
-from mesh_storage import MeshStorage
+from benchmarks.workloads import aio, application_models, bulk, raft, readme_reads, single, versions
+from mesh_storage import MeshStorage, Node
 from tests.support.platforms import needs_linux
 
 pytestmark = [needs_linux("the bundled server's log"), pytest.mark.one_server]
 
 WORKLOADS = [
     workload
-    for module in (single, readme_reads, aio, application_models, raft)
+    for module in (single, readme_reads, aio, application_models, raft, bulk)
     for workload in module.WORKLOADS
-    if workload.turns > 1 and workload.items < 1000  # Concurrent and bulk workloads have no single call to compare.
+    if workload.turns > 1 or module is bulk  # Concurrent workloads have no single call to compare.
 ]
+VALUES = ("statements", "unprepared")
+DIFFERENCES = {
+    ("add 10,000 nodes and 50,000 routes", "psycopg, COPY"): ("statements",),
+    ("stream 200,000 messages", "psycopg, server-side cursor"): ("begins", "commits", "statements"),
+    ("store 10,000 messages by 1,000", "SQLAlchemy ORM"): VALUES,
+    ("store 10,000 messages by 1,000", "advanced-alchemy"): VALUES,
+    ("application model: add 1,000", "SQLAlchemy AsyncSession"): VALUES,
+    ("application model: add 1,000", "advanced-alchemy"): VALUES,
+}
+"""The counts that differ because a baseline uses COPY, a cursor, or VALUES instead of arrays, as its figure says."""
 INTENDED = {
     r"SELECT set_config\('(mesh_storage\.saved_settings|enable_)": "The library chooses the index of some statements.",
     r"SET LOCAL client_min_messages": "After a Session, the COMMIT must still report a cancelled wait for a standby.",
@@ -74,31 +91,109 @@ def record(database, call):
     return Work(*control, len(sent) - sum(control), unprepared, not any("synchronous_commit" in sql for sql in sent))
 
 
-def record_one_call(database, run):
-    run(WARM_UP_CALLS)
+def record_in_turns(database, sides, cleanup=lambda: None, warm_up=WARM_UP_CALLS):
+    """Return the work of one call of each side. The sides alternate, so each meets what the others have left."""
+    for side in sides:
+        side(warm_up)
+        cleanup()
+    turns = [[] for _ in sides]
+    for _, (side, recorded) in product(range(3), zip(sides, turns, strict=True)):
+        recorded.append(record(database, partial(side, 1)))
+        cleanup()
     # Now and then, the library also inspects the tables for which it chooses an index.
-    return min((record(database, lambda: run(1)) for _ in range(3)), key=lambda work: work.statements)
+    return [min(recorded, key=lambda work: work.statements) for recorded in turns]
 
 
 @pytest.mark.parametrize("workload", WORKLOADS, ids=lambda workload: workload.name)
 def test_baselines_send_the_same_work_as_the_library(database, workload):
     with workload.open(database) as benchmark:
-        ours = record_one_call(database, benchmark.ours)
-        for baseline in benchmark.baselines:
-            assert record_one_call(database, baseline.round) == ours, baseline.name
+        sides = [benchmark.ours, *(baseline.round for baseline in benchmark.baselines)]
+        warm_up = WARM_UP_CALLS if workload.items < 500 else 7  # psycopg prepares a statement after five calls.
+        ours, *others = record_in_turns(database, sides, benchmark.cleanup, warm_up)
+    for baseline, theirs in zip(benchmark.baselines, others, strict=True):
+        ignored = dict.fromkeys(DIFFERENCES.get((workload.name, baseline.name), ()))
+        assert theirs._replace(**ignored) == ours._replace(**ignored), baseline.name
+
+
+@pytest.fixture
+def count_ulids(monkeypatch):
+    """Return a function that counts the ULIDs that a call encodes, which the server's log does not show."""
+    encoded = []
+    encode = ulid.ULID.__str__
+    monkeypatch.setattr(ulid.ULID, "__str__", lambda value: encoded.append(None) or encode(value))
+
+    def count(call, *arguments):
+        encoded.clear()
+        call(*arguments)
+        return len(encoded)
+
+    return count
+
+
+def test_copy_generates_its_ids_as_the_library_does(database, count_ulids):
+    with bulk.add_topology(database) as benchmark:
+        counts = []
+        for side in (benchmark.ours, benchmark.baselines[0].round):
+            counts.append(count_ulids(side, 10))
+            benchmark.cleanup()
+    assert counts[0] == counts[1] > 0
+
+
+@pytest.mark.parametrize("count", [100, 1000])
+def test_counted_baseline_generates_its_ids_as_the_library_does(
+    mesh_storage, mesh_storage_url, count_ulids, monkeypatch, count
+):
+    nodes = [Node(name=f"ours-{number}", ip_address="10.0.0.1") for number in range(count)]
+    ours = count_ulids(mesh_storage.nodes.add_many, nodes)
+    with ExitStack() as pools:
+        monkeypatch.setattr(
+            counted_baseline,
+            "ConnectionPool",
+            lambda *args, **kwargs: pools.enter_context(ConnectionPool(*args, **kwargs)),
+        )
+        for name in ("set_json_dumps", "set_json_loads"):  # These would affect the whole process.
+            monkeypatch.setattr(counted_baseline, name, lambda _: None)
+        theirs = count_ulids(counted_baseline.build_calls(mesh_storage_url)[f"add {count:,} nodes"])
+    assert theirs == ours > 0
 
 
 def test_compare_and_set_reads_outside_a_transaction_on_both_sides(database):
     database.storage.state.put("counter", b"0")
     with database.connection(autocommit=True) as connection:
-        theirs = record_one_call(database, lambda calls: versions._count_by_psycopg(connection.cursor(), calls))
-    assert theirs == record_one_call(database, lambda calls: versions._count_by_library(database.storage, calls))
+        sides = [
+            partial(versions._count_by_library, database.storage),
+            partial(versions._count_by_psycopg, connection.cursor()),
+        ]
+        ours, theirs = record_in_turns(database, sides)
+    assert theirs == ours
 
 
-@pytest.mark.parametrize("queue", [queues.OURS, queues.PLAIN], ids=lambda queue: queue.name)
-def test_queue_is_drained_durably_and_without_transaction_blocks(database, queue):
-    with database.connection(autocommit=True) as connection:
-        queue.fill(connection, database.url, 3)
-    with queue.open(database.url, database.connect_arguments, 1) as drain:
+@pytest.mark.parametrize("batch", [1, 50])
+def test_plain_queue_sends_the_same_work_as_the_library(database, batch):
+    def record_claim(drain):
+        """Return the work for one batch, without the final claim that finds the queue empty."""
+        with database.connection(autocommit=True) as connection:
+            queues.OURS.fill(connection, database.url, batch)
         work = record(database, drain)
-    assert (work.begins, work.is_durable) == (0, True)
+        return work._replace(statements=work.statements - record(database, drain).statements)
+
+    arguments = database.url, database.connect_arguments, batch
+    with queues.OURS.open(*arguments) as by_library, queues.PLAIN.open(*arguments) as by_psycopg:
+        turns = [(record_claim(by_library), record_claim(by_psycopg)) for _ in range(3)]
+    ours, theirs = (sorted(recorded)[1] for recorded in zip(*turns, strict=True))  # See `record_in_turns`.
+    blocks = int(batch > 1)  # The manual says that the library acknowledges a batch between BEGIN and COMMIT.
+    assert ours == theirs._replace(begins=blocks, commits=blocks)
+    assert (ours.statements, ours.is_durable) == (2, True)
+
+
+@pytest.mark.parametrize(("batch", "messages"), [(1, 5_000), (50, 20_000)])
+def test_server_reuses_the_plans_of_the_plain_queue(storage, raw, monkeypatch, batch, messages):
+    queues.PLAIN.fill(raw, storage.url, messages)
+    raw.execute("ANALYZE")
+    # The planner needs the statistics of a long queue, but a short one is drained sooner.
+    raw.execute("DELETE FROM mesh_deliveries WHERE seq NOT IN (SELECT seq FROM mesh_deliveries LIMIT %s)", [40 * batch])
+    monkeypatch.setattr(psycopg, "connect", lambda **_: nullcontext(raw))
+    with queues.PLAIN.open(storage.url, {}, batch) as drain:
+        assert drain() == 40 * batch
+    monkeypatch.undo()
+    assert raw.execute("SELECT max(custom_plans) FROM pg_prepared_statements").fetchone()[0] < 20
