@@ -20,8 +20,8 @@ from mesh_storage.errors import ConfigurationError
 
 VERSIONS = ("15", "16", "17", "18", "19")
 _NEWEST_BUNDLED = 18
-# The server does not need to survive a crash (PostgreSQL manual, section 14.5). It allows enough connections for all
-# test processes.
+# The server does not need to survive a crash (PostgreSQL manual, "Non-Durable Settings"). It allows enough connections
+# for all test processes.
 PARAMETERS = (
     "listen_addresses=",
     "max_connections=300",

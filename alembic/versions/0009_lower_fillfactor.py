@@ -1,7 +1,8 @@
 """Lower the fillfactor of tables that often get bulk updates, so that PostgreSQL can use HOT updates.
 
-A HOT update needs free space on the row's page (PostgreSQL manual, 66.7). Old row versions cannot be pruned until the
-updating transaction commits. Updating all rows on a page therefore needs as much free space as those rows occupy.
+A HOT update needs free space on the row's page (PostgreSQL manual, "Heap-Only Tuples"). Old row versions cannot be
+pruned until the updating transaction commits. Updating all rows on a page therefore needs as much free space as those
+rows occupy.
 """
 
 from alembic import op

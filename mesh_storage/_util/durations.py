@@ -13,6 +13,8 @@ Duration: TypeAlias = float | timedelta
 DAY_S = 86_400
 YEAR_S = 365 * DAY_S
 CENTURY_S = 100 * YEAR_S
+MAX_POLL_S = 60.0
+"""The longest `poll` interval of a consumer, a watch or the cache."""
 
 
 def check_seconds(field: str, value: object, longest: float, *, shortest: float | None = None) -> float:

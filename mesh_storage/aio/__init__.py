@@ -1,6 +1,6 @@
 """The async API, with the same names, parameters, results and errors as the sync API.
 
-All code that performs I/O for a storage is written here; `sync/` is generated from it.
+A storage's calls are written here, and `sync/` is generated from them. Neither package imports the other.
 """
 
 from importlib.util import find_spec

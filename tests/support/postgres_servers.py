@@ -103,7 +103,7 @@ class PostgresServer:
             time.sleep(0.01)
 
     def stop(self, how: signal.Signals | None = None) -> None:
-        """Stop the server by signaling the postmaster (PostgreSQL manual, 18.5), by default with SIGQUIT.
+        """Signal the postmaster to stop (PostgreSQL manual, "Shutting Down the Server"), by default with SIGQUIT.
 
         SIGKILL goes to all its processes.
         """

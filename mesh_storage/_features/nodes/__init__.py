@@ -1,1 +1,5 @@
-"""SQL for node listings and heartbeats. The repositories are `nodes.py` and `node_states.py` in `aio/repositories/`."""
+"""What the repositories of meshes, nodes, routes and node states share between the two APIs.
+
+That is the filters and sort orders of listings, label selectors, heartbeats, the removal of nodes, the directions of
+routes, and the warning `open_mesh`.
+"""

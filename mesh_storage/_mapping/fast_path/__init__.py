@@ -1,1 +1,1 @@
-"""Run model repository calls as precompiled SQL, without a Session, if the allowlist permits it."""
+"""The allowlist and the precompiled SQL of the fast path. `aio/repositories/_model_paths/fast.py` executes it."""

@@ -20,7 +20,7 @@ from mesh_storage._util import platforms
 _SET_BY_LIBRARY = ("PGTZ", "PGDATESTYLE")
 """Environment variables that would override the time zone and date style that the library relies on."""
 _NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
-"""Environment variables that libpq applies regardless of the connection parameters (PostgreSQL manual, 34.15)."""
+"""The variables that libpq applies despite the connection parameters (PostgreSQL manual, "Environment Variables")."""
 # These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
 _NEEDED = (
     "PATH",

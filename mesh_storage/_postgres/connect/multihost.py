@@ -2,8 +2,9 @@
 
 libpq and psycopg try hosts sequentially, with timeouts in whole seconds, so a frozen host would use up the time
 available for the remaining hosts. The caller can stop waiting for the thread at any time. This module relies on
-`psycopg.pq`, which wraps libpq's functions (PostgreSQL manual, 34.1), and on the constructor of psycopg's connection
-classes. `tests/test_dependencies.py` checks that these psycopg interfaces still work as expected.
+`psycopg.pq`, which wraps libpq's functions (PostgreSQL manual, "Database Connection Control Functions"), and on the
+constructor of psycopg's connection classes. `tests/test_dependencies.py` checks that these psycopg interfaces still
+work as expected.
 """
 
 from __future__ import annotations

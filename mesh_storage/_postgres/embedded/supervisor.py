@@ -52,10 +52,11 @@ _PARAMETERS = [
     "max_connections=200",
     "log_min_messages=fatal",
     # Keep dynamic shared memory in the data directory, because /dev/shm may be small, and systemd deletes a user's
-    # files there at the last logout (PostgreSQL manual, 18.4.2).
+    # files there at the last logout (PostgreSQL manual, "systemd RemoveIPC").
     "dynamic_shared_memory_type=mmap",
 ]
-# A temporary server need not survive a crash (PostgreSQL manual, 14.5), and should not fill RAM with old WAL.
+# A temporary server need not survive a crash (PostgreSQL manual, "Non-Durable Settings"), and should not fill RAM with
+# old WAL.
 _TEMPORARY_PARAMETERS = [
     "fsync=off",
     "synchronous_commit=off",
@@ -197,8 +198,8 @@ class Supervisor:
         """Stop the server and remove temporary files."""
         self._users.stop_listening()
         if self._server is not None:
-            # SIGINT requests a fast shutdown (PostgreSQL manual, 18.5). SIGQUIT requests an immediate shutdown, which
-            # is enough for a temporary server because its data is discarded.
+            # SIGINT requests a fast shutdown (PostgreSQL manual, "Shutting Down the Server"). SIGQUIT requests an
+            # immediate shutdown, which is enough for a temporary server because its data is discarded.
             self._server.send_signal(signal.SIGQUIT if self._temporary else signal.SIGINT)
             try:
                 self._server.wait(_END_TIMEOUT_S)

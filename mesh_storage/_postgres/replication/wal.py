@@ -1,7 +1,8 @@
 """Query and compare positions in the write-ahead log (WAL).
 
-A position consists of the cluster identifier, the timeline and the LSN (PostgreSQL manual, 25.3.6 and 28). The timeline
-is needed because the same LSN refers to different data on timelines that diverged before that LSN.
+A position consists of the cluster identifier, the timeline and the LSN (PostgreSQL manual, "Timelines" and "WAL
+Internals"). The timeline is needed because the same LSN refers to different data on timelines that diverged before that
+LSN.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from mesh_storage.errors import InvalidInputError, StorageTimeoutError
 _RESOLUTION_S = 0.001
 
 Isolation = Literal["read committed", "repeatable read", "serializable"]
-"""The isolation levels (PostgreSQL manual, 13.2)."""
+"""The isolation levels (PostgreSQL manual, "Transaction Isolation")."""
 Durability = Literal["strict", "relaxed"]
 """Whether `commit()` waits for the commit to reach the disk (`strict`) or returns earlier (`relaxed`)."""
 
@@ -87,7 +87,7 @@ class TransactionOptions(NamedTuple):
 
     @property
     def has_snapshot(self) -> bool:
-        """Whether all statements in the transaction use the same snapshot (PostgreSQL manual, 13.2.2)."""
+        """Whether all statements use the same snapshot (PostgreSQL manual, "Repeatable Read Isolation Level")."""
         return self.isolation in ("repeatable read", "serializable")
 
 

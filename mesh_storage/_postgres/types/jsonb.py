@@ -1,7 +1,7 @@
 """Encode and decode jsonb values, rejecting any value that would not be read back as an equal value.
 
-PostgreSQL stores jsonb numbers as `numeric` (manual, 8.14), which is exact but has no exponent, so 1e308 would be read
-back as an integer. Large floats are therefore written with a fractional part, which `numeric` preserves.
+PostgreSQL stores jsonb numbers as `numeric` (manual, "JSON Types"), which is exact but has no exponent, so 1e308 would
+be read back as an integer. Large floats are therefore written with a fractional part, which `numeric` preserves.
 
 Plain orjson would use 18% less CPU for a batch of 1,000 values, but it converts NaN to null, tuples to lists and large
 floats to integers. This module can be removed once a JSON library rejects every value that does not survive a round
@@ -213,7 +213,7 @@ def _members(value: JSON, kind: type[object], field: str, depth: int) -> Iterabl
 
 
 def check_text(value: str, field: str) -> None:
-    """Reject a string with NUL or a lone surrogate, which PostgreSQL cannot store (manual, 8.3 and 8.14)."""
+    """Reject a string with NUL or a lone surrogate, which PostgreSQL cannot store (manual, "Character Types")."""
     if "\0" in value:
         raise InvalidInputError(f"{field} contains NUL, which PostgreSQL cannot store in text", field=field)
     if not value.isascii():

@@ -18,7 +18,7 @@ from mesh_storage.errors import InvalidInputError
 MAX_DEPTH = 200
 """Maximum nesting depth of lists and dicts. This is the limit of pydantic-core's fast parser."""
 MAX_VALUE_BYTES = 2**28 - 1
-"""Maximum size of a nested value in bytes. This is the size limit of jsonb (PostgreSQL manual, 8.14)."""
+"""Maximum size of a nested value in bytes. This is the size limit of jsonb (PostgreSQL manual, "JSON Types")."""
 MAX_STATEMENT_BYTES = 2**30 - 2**20
 """Maximum size of one parameter. The server closes the connection if a message exceeds 1 GiB."""
 

@@ -18,7 +18,7 @@ from mesh_storage._mapping.row_loader import M
 from mesh_storage._postgres.transaction.options import READ_ONLY, TransactionOptions
 from mesh_storage._postgres.transaction.outage import LogThrottle
 from mesh_storage._util.clock import now
-from mesh_storage._util.durations import Duration, check_seconds
+from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
 from mesh_storage._util.fork_safety import Process, keep_for_parent
 from mesh_storage.aio._cache.redis_store import AsyncEntries
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask
@@ -30,7 +30,6 @@ from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutErr
 logger = logging.getLogger("mesh_storage")
 
 _MAX_AGE_S = 86_400.0
-_MAX_POLL_S = 60.0
 _POLL_GRACE_S = 0.1
 """Seconds by which the background poll may be overdue before a read polls the database itself."""
 _RETRY_DELAY_S = 1.0
@@ -53,7 +52,7 @@ class AsyncReader:
         self._pool = pool
         self._url = url
         self._max_age = check_seconds("max_age", max_age, _MAX_AGE_S)
-        self._poll = check_seconds("poll", poll, _MAX_POLL_S)
+        self._poll = check_seconds("poll", poll, MAX_POLL_S)
         self._fresh = min(self._poll + _POLL_GRACE_S, self._max_age)
         self.closed = False
         self._secured: list[str] = []

@@ -11,13 +11,12 @@ from mesh_storage._postgres.spool import Spool
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.outage import track_watch
 from mesh_storage._util import clock
-from mesh_storage._util.durations import Duration, check_seconds
+from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
 from mesh_storage.aio._loops.waiter import AsyncWaiter, interruptible_sleep
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
 
-_MAX_POLL_S = 60.0
 _BOOKMARK_S = 300.0
 """Seconds without changes after which the watch yields an empty batch with a new cursor. The new cursor keeps an idle
 watcher from falling behind the retention period of the change log."""
@@ -45,7 +44,7 @@ class AsyncWatch:
         self._reader = AsyncChangeReader(aggregates, prefix)
         self.cursor = decode("after", after)
         """The cursor from which the next poll resumes. If it is None, the poll reads all current entries."""
-        self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, _MAX_POLL_S))
+        self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, MAX_POLL_S))
         self.seen_at: float | None = None
         """The `clock.now()` time up to which the caller has seen all changes, or None before the first poll."""
         if pool.observer is not None:

@@ -1,1 +1,1 @@
-"""The code that differs between tasks and threads, and is therefore written once for each API."""
+"""The handwritten counterparts of `aio/_concurrency/`, apart from `primitives.py`, which is in `_blocking/`."""
