@@ -42,7 +42,7 @@ TARGETS = {
     "get and update node": Target(4, 3, 1.85),
     "claim and ack (direct)": Target(3, 2, 1.55),
     "page of 50 devices": Target(1, 1, 2.45),
-    "add 100 nodes": Target(5, 2, 4.0),
+    "add 100 nodes": Target(5, 2, 1.65),
     "add 1,000 nodes": Target(5, 2, None),
     "add 1,000 devices": Target(3, 2, None),
 }

@@ -170,12 +170,15 @@ def test_compare_and_set_reads_outside_a_transaction_on_both_sides(database):
 
 @pytest.mark.parametrize("batch", [1, 50])
 def test_plain_queue_sends_the_same_work_as_the_library(database, batch):
-    def record_claim(drain):
-        """Return the work for one batch, without the final claim that finds the queue empty."""
+    def record_drain(drain, batches):
         with database.connection(autocommit=True) as connection:
-            queues.OURS.fill(connection, database.url, batch)
-        work = record(database, drain)
-        return work._replace(statements=work.statements - record(database, drain).statements)
+            queues.OURS.fill(connection, database.url, batches * batch)
+        return record(database, drain)
+
+    def record_claim(drain):
+        """Return the work for a further batch, because the library asks twice before it reports an empty queue."""
+        one, two = record_drain(drain, 1), record_drain(drain, 2)
+        return one._replace(statements=two.statements - one.statements)
 
     arguments = database.url, database.connect_arguments, batch
     with queues.OURS.open(*arguments) as by_library, queues.PLAIN.open(*arguments) as by_psycopg:
