@@ -11,6 +11,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from benchmarks import notify
@@ -77,17 +78,19 @@ def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     return (
         f"The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), and some "
         "ratios vary by a third between days, so measure your own. Without `notify`, a consumer polls, and its median "
-        f"latency is {latency['consume']:.0f} ms. "
+        f"latency is {latency['consume']:.0f} ms.\n\n"
         "**The library is [slower than handwritten SQL](docs/performance.md) for single calls in a unit of work, and "
         f"for bulk work.** Run at least two processes, and [plan](docs/scaling.md) for **{sockets:,} nodes per "
         f"process** over WebSockets, or {polls:,} over HTTP, with a heartbeat every 30 s and a command every minute. "
+        "Plan for fewer HTTP nodes if they confirm each command, as the manual's device does. "
         "When a process or the database restarts, expect up to a minute of failed requests and delays, but no lost "
         "command."
     )
 
 
-def _replace_section(text: str, *blocks: str, paragraph: str) -> str:
-    section = "\n\n".join([*blocks, textwrap.fill(paragraph, _LINE_LENGTH, break_on_hyphens=False)])
+def _replace_section(text: str, *blocks: str, prose: str) -> str:
+    fill = partial(textwrap.fill, width=_LINE_LENGTH, break_on_hyphens=False, break_long_words=False)
+    section = "\n\n".join([*blocks, *map(fill, prose.split("\n\n"))])
     text, count = _SECTION.subn(lambda _: f"\n\n{section}\n\n", text)
     if count != 1:
         raise ValueError(f"the page must have one section after {_MARKER}, but has {count}")
@@ -96,7 +99,7 @@ def _replace_section(text: str, *blocks: str, paragraph: str) -> str:
 
 def update_readme(text: str, report: Report, fleets: Sequence[Result]) -> str:
     """Return the text of the README with new figures."""
-    return _replace_section(text, _format_figures(report), paragraph=_format_advice(report, fleets))
+    return _replace_section(text, _format_figures(report), prose=_format_advice(report, fleets))
 
 
 def update_performance(text: str, report: Report) -> str:
@@ -109,7 +112,7 @@ def update_performance(text: str, report: Report) -> str:
         f"50,000 routes at {format_throughput(bulk)} times the speed of COPY. Both sides generate the ids and use one "
         "transaction, but only the library builds objects and reads their generated values."
     )
-    return _replace_section(text, _format_figures(report), "## Where the library is slower", paragraph=paragraph)
+    return _replace_section(text, _format_figures(report), "## Where the library is slower", prose=paragraph)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

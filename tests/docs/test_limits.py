@@ -1,0 +1,143 @@
+"""The rare cases that the manual states for deletions, unchanged updates, bulk calls and tracked objects."""
+
+import threading
+from contextlib import nullcontext, suppress
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from mesh_storage import ConflictError, InvalidInputError, MissingReferenceError, Node, SerializationError
+from tests.support.app_migrations import migrate
+from tests.support.helpers import Undo, at_once, listening, node
+
+pytestmark = pytest.mark.one_server
+
+
+def define_models(storage, on_delete=None, **options):
+    class Base(orm.DeclarativeBase):
+        id = sa.Column(sa.Integer, primary_key=True)
+
+    class Reading(Base):
+        __tablename__ = "readings"
+        host_id = sa.Column(sa.ForeignKey("hosts.id", ondelete=on_delete))
+
+    class Host(Base):
+        __tablename__ = "hosts"
+        name = sa.Column(sa.Text)
+        shout = orm.query_expression()
+        readings = orm.relationship(Reading, cascade="all, delete-orphan", **options)
+
+    migrate(storage.url, lambda op: Base.metadata.create_all(op.get_bind()))
+    return Host, Reading
+
+
+@pytest.fixture(params=["tracked", "listener"])
+def delete_host(request, storage):
+    def delete(model):
+        is_tracked = request.param == "tracked"
+        listener = nullcontext() if is_tracked else listening("before_flush", lambda *_: None, orm.Session)
+        with listener, storage.begin(track_changes=is_tracked) as uow:
+            uow.repository(model).delete(1)
+
+    return delete
+
+
+def test_delete_in_a_session_follows_a_dynamic_relationship(storage, delete_host):
+    host, reading = define_models(storage, lazy="dynamic")
+    storage.repository(host).add(host(id=1, readings=[reading()]))
+    delete_host(host)
+    assert storage.repository(reading).count() == 0
+
+
+def test_delete_in_a_session_refuses_a_write_only_relationship(storage, delete_host):
+    host, _ = define_models(storage, lazy="write_only")
+    storage.repository(host).add(host(id=1))
+    with pytest.raises(InvalidInputError, match="passive_deletes"):
+        delete_host(host)
+
+
+@pytest.mark.parametrize("lazy", ["dynamic", "write_only"])
+@pytest.mark.parametrize("on_delete", [None, "CASCADE"])
+def test_passive_deletes_leaves_the_children_to_the_foreign_key(storage, delete_host, lazy, on_delete):
+    host, reading = define_models(storage, on_delete, lazy=lazy, passive_deletes=True)
+    storage.repository(host).add(host(id=1, readings=[reading()]))
+    with nullcontext() if on_delete else pytest.raises(MissingReferenceError):
+        delete_host(host)
+    assert storage.repository(reading).count() == (0 if on_delete else 1)
+
+
+@pytest.mark.parametrize(("method", "conflicts"), [("update", True), ("put", False)])
+def test_only_update_of_an_unchanged_node_makes_another_writer_conflict(storage, method, conflicts):
+    key = storage.nodes.add(node()).id
+    other = storage.nodes.get(key)
+    getattr(storage.nodes, method)(storage.nodes.get(key))
+    other.port = 22
+    with pytest.raises(ConflictError) if conflicts else nullcontext():
+        storage.nodes.update(other)
+    assert (storage.nodes.get(key).port == 22) is not conflicts
+
+
+def test_run_repeats_bulk_calls_that_deadlock(storage):
+    keys = [added.id for added in storage.nodes.add_many([node("a"), node("b")])]
+    orders = [keys, keys[::-1]]
+    both_have_locked = threading.Barrier(2)
+    attempts = []
+
+    def write():
+        first, second = orders.pop()
+
+        def work(uow):
+            attempts.append(first)
+            uow.session.execute(sa.text("SET LOCAL deadlock_timeout = 20"))
+            uow.nodes.update_many(Node.id == first, values={"port": 22})
+            if attempts.count(first) == 1:
+                both_have_locked.wait(30)
+            uow.nodes.update_many(Node.id.in_([first, second]), values={"port": 23})
+
+        storage.run(work)
+
+    at_once(2, write)
+    assert len(attempts) > 2
+    assert [stored.port for stored in storage.nodes.list()] == [23, 23]
+
+
+def test_tracked_retry_of_add_drops_the_write_only_children_of_an_outside_object(storage):
+    host, reading = define_models(storage, lazy="write_only")
+    outside = host(readings=[reading()])
+    errors = [SerializationError()]
+
+    def work(uow):
+        uow.repository(host).add(outside)
+        if errors:
+            raise errors.pop()
+
+    storage.run(work, track_changes=True)
+    assert (storage.repository(host).count(), storage.repository(reading).count()) == (1, 0)
+
+
+def test_expression_is_none_after_a_tracked_savepoint_has_rolled_back(storage):
+    host, _ = define_models(storage)
+    storage.repository(host).add(host(id=1, name="a"))
+    with storage.begin(track_changes=True) as uow:
+        read = uow.repository(host).get(1, load=[orm.with_expression(host.shout, sa.func.upper(host.name))])
+        assert read.shout == "A"
+        with suppress(Undo), uow.savepoint():
+            read.name = "b"
+            raise Undo
+        assert read.shout is None
+
+
+def test_equal_value_after_a_tracked_commit_is_a_change_for_listeners(storage):
+    host, _ = define_models(storage)
+    storage.repository(host).add(host(id=1, name="a"))
+    changes = []
+
+    def record(_mapper, _connection, target):
+        changes.append(sa.inspect(target).attrs.name.history.has_changes())
+
+    with listening("before_update", record, host), storage.begin(track_changes=True) as uow:
+        read = uow.repository(host).get(1)
+        uow.commit()
+        read.name = "a"
+    assert changes == [True]
