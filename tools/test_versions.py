@@ -38,6 +38,7 @@ TESTS = (
     "tests/unit_of_work/test_closed_session.py",
     "tests/unit_of_work/test_connection_failures.py",
     "tests/unit_of_work/test_repeated_writes.py",
+    "tests/unit_of_work/test_rolled_back_collections.py",
     "tests/unit_of_work/test_session_and_repositories.py",
     "tests/unit_of_work/test_unit_of_work.py",
     "tests/unit_of_work/tracking/test_cascade_mappings.py",

@@ -46,7 +46,6 @@ APPEND_ENTRIES = """
         SELECT FROM (SELECT term, index FROM mesh_consensus_log ORDER BY index DESC LIMIT 1) AS last
         WHERE last.index = %s::bigint AND last.term <= %s::bigint
     )
-    ON CONFLICT DO NOTHING
 """
 LOG_RANGE = """
     SELECT term, index, entry, created_at FROM mesh_consensus_log WHERE index BETWEEN %s AND %s ORDER BY index

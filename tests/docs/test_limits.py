@@ -141,3 +141,14 @@ def test_equal_value_after_a_tracked_commit_is_a_change_for_listeners(storage):
         uow.commit()
         read.name = "a"
     assert changes == [True]
+
+
+@pytest.mark.parametrize("is_flagged", [False, True])
+def test_tracked_node_gets_a_new_version_only_if_it_is_flagged(storage, is_flagged):
+    added = storage.nodes.add(node())
+    with storage.begin(track_changes=True) as uow:
+        tracked = uow.nodes.get(added.id)
+        if is_flagged:
+            orm.attributes.flag_modified(tracked, "name")
+        uow.nodes.update(tracked)
+    assert (storage.nodes.get(added.id).row_version != added.row_version) is is_flagged

@@ -384,6 +384,87 @@ def test_check_from_0_10_3_lists_the_work_that_was_stored_twice(mesh_storage_url
     assert sorted(run_check(raw, "Work that was stored twice")) == expected
 
 
+RESTART_AND_ROLL_BACK = """
+from contextlib import suppress
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from mesh_storage import MeshStorage
+
+class Base(orm.DeclarativeBase):
+    id = sa.Column(sa.Integer, primary_key=True)
+
+class Host(Base):
+    __tablename__ = "hosts"
+    disks = orm.relationship("Disk", backref="host", cascade="all, delete-orphan")
+    readings = orm.relationship("Reading", backref="host", lazy="write_only")
+
+class Disk(Base):
+    __tablename__ = "disks"
+    host_id = sa.Column(sa.ForeignKey("hosts.id"))
+
+class Reading(Base):
+    __tablename__ = "readings"
+    host_id = sa.Column(sa.ForeignKey("hosts.id"))
+
+def read_host(key):
+    return storage.repository(Host).get(key, load=[Host.disks])
+
+def delete_orphans(uow):
+    host = read_host(1)
+    host.disks = uow.repository(Disk).list(Disk.id == 1)
+    uow.repository(Host).update(host)
+
+with MeshStorage.open() as storage:
+    storage.run(lambda uow: uow.session.execute(sa.text("INSERT INTO payments (reference) VALUES ('restart')")))
+    for write in (delete_orphans, lambda uow: uow.repository(Reading).add(Reading(host=read_host(1)))):
+        with storage.begin(track_changes=True) as uow:
+            write(uow)
+            try:
+                uow.rollback()
+            except Exception as error:
+                print(error)
+    host = read_host(2)
+    with storage.begin() as uow:
+        host.disks = [uow.session.get(Disk, 3)]
+        uow.session.flush()
+        uow.repository(Host).update(host)
+"""
+# The trigger signals its backend at the end of the first COMMIT, as a fast shutdown does.
+TABLES_FOR_0_10_4 = """
+    CREATE TABLE payments (id serial PRIMARY KEY, reference text);
+    CREATE TABLE hosts (id serial PRIMARY KEY);
+    CREATE TABLE disks (id serial PRIMARY KEY, host_id int REFERENCES hosts);
+    CREATE TABLE readings (id serial PRIMARY KEY, host_id int REFERENCES hosts);
+    INSERT INTO hosts VALUES (1), (2);
+    INSERT INTO disks VALUES (1, 1), (2, 1), (3, 2);
+    CREATE FUNCTION shut_down() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        RETURN CASE WHEN pg_terminate_backend(pg_backend_pid()) THEN NEW END;
+    END $$;
+    CREATE CONSTRAINT TRIGGER shut_down AFTER INSERT ON payments INITIALLY DEFERRED
+        FOR EACH ROW WHEN (NEW.id = 1) EXECUTE FUNCTION shut_down()
+"""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("version", ["0.10.4", None])
+def test_checks_from_0_10_4_find_each_kind_of_damage(mesh_storage_url, raw, tmp_path, version):
+    if version:
+        extract_commit(RELEASES[version][0], tmp_path)
+    raw.execute(TABLES_FOR_0_10_4)
+    status, said = run("python", "-c", RESTART_AND_ROLL_BACK, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    assert status == 0, said
+    messages = re.search("Search your logs for `(.*?)` and `(.*?)`", (DOCS / "upgrading.md").read_text()).groups()
+    found = [
+        run_check(raw, "Work that was stored twice"),
+        [message for message in messages if message in said],
+        raw.execute("SELECT (SELECT count(*) FROM disks), (SELECT count(*) FROM readings)").fetchone(),
+        run_check(raw, "Children that lost their parent"),
+    ]
+    assert found == ([[("restart", [1, 2])], [*messages], (2, 1), [(3,)]] if version else [[], [], (3, 0), []])
+
+
 INSTALL_A_SNAPSHOT = """
 from mesh_storage import MeshStorage
 
