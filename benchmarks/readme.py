@@ -109,7 +109,7 @@ def update_performance(text: str, report: Report) -> str:
     paragraph = (
         f"Reading one message takes {read.cpu_ratio:.1f} times the client CPU of psycopg on one open connection, but "
         "[fewer instructions than with a pool](../benchmarks/README.md#regressions). `add_many` loads 10,000 nodes and "
-        f"50,000 routes at {format_throughput(bulk)} times the speed of COPY. Both sides generate the ids and use one "
+        f"50,000 routes at {format_throughput(bulk)} times the speed of COPY. Each generates its ids and uses one "
         "transaction, but only the library builds objects and reads their generated values."
     )
     return _replace_section(text, _format_figures(report), "## Where the library is slower", prose=paragraph)

@@ -133,7 +133,7 @@ class PlainStorage:
 
 
 def repeat(storage, work, rollback, *, times=1, track_changes=True):
-    """Roll the work back twice, and then commit it so many times."""
+    """Roll the work back twice, run it another `times` times, and commit."""
     errors = [SerializationError(), SerializationError()]
 
     def attempt(uow):

@@ -1,5 +1,5 @@
-"""What the repositories of meshes, nodes, routes and node states share between the two APIs.
+"""The types and SQL of the repositories of meshes, nodes, routes and node states.
 
-That is the filters and sort orders of listings, label selectors, heartbeats, the removal of nodes, the directions of
+They cover the filters and sort orders of listings, label selectors, heartbeats, the removal of nodes, the directions of
 routes, and the warning `open_mesh`.
 """
