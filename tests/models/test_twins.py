@@ -247,7 +247,13 @@ def test_model_differs_from_its_twin_only_as_intended(request, storage, run, mod
 
 @pytest.mark.parametrize("difference", [HIDDEN, KEPT_HISTORY, INSTANT_DEFAULTS])
 def test_manual_lists_each_intended_difference_once(difference):
-    assert (ROOT / "docs/model-guarantees.md").read_text(encoding="utf-8").count(difference) == 1
+    assert (
+        "".join(
+            (ROOT / "docs" / page).read_text(encoding="utf-8")
+            for page in ("model-guarantees.md", "reference/data-layer-limits.md")
+        ).count(difference)
+        == 1
+    )
 
 
 @each_model
