@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter
+from types import CodeType
 
 _OWN_PACKAGES = ("mesh_storage", "contextlib")
 _reported = Counter[tuple[str, str]]()
@@ -22,7 +23,7 @@ def find_call_site() -> str:
 def find_definition(function: object) -> str | None:
     """Return the file and line at which a function is defined, or None if that is unknown."""
     code = getattr(function, "__code__", None)
-    return None if code is None else f"{code.co_filename}:{code.co_firstlineno}"
+    return f"{code.co_filename}:{code.co_firstlineno}" if isinstance(code, CodeType) else None
 
 
 def is_reported(mistake: str, site: str) -> bool:

@@ -14,7 +14,7 @@ from sqlalchemy import orm
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.ext.mutable import MutableList
 
-from mesh_storage import SerializationError
+from mesh_storage import SerializationError, UnavailableError
 from mesh_storage._util import call_sites
 from tests.support import both_apis
 from tests.support.helpers import logged
@@ -330,6 +330,27 @@ def test_retry_warns_of_the_children_of_attempts_without_a_connection(storage, c
     assert (storage.repository(Fee).count(), list_warned(caplog)) == expected
 
 
+def test_replacing_a_collection_during_an_outage_needs_no_memory_per_attempt(storage, connect):
+    account = read(storage)
+
+    def measure():
+        for _ in range(10):
+            account.fees = [Fee() for _ in range(200)]
+            with pytest.raises(UnavailableError), small.begin() as uow:
+                uow.repository(Account).update(account)
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    with connect(pool_size=1, pool_timeout=0.01) as small, small.unit_of_work() as blocker:
+        blocker.state.find("key")
+        tracemalloc.start()
+        try:
+            first, second = measure(), measure()
+        finally:
+            tracemalloc.stop()
+    assert (second - first) / 2000 < 50
+
+
 @pytest.mark.parametrize("track_changes", [False, True])
 def test_retry_warns_of_a_child_if_the_collection_loads_after_the_flush(storage, caplog, track_changes):
     account = storage.repository(Account).get(1)
@@ -401,3 +422,16 @@ def test_run_releases_its_work_without_a_garbage_collection(storage, track_chang
         assert reference() is None
     finally:
         gc.enable()
+
+
+def test_run_accepts_a_callable_with_dynamic_attributes(storage):
+    class Job:
+        def __getattr__(self, name):
+            return ""
+
+        def __call__(self, uow):
+            return uow.repository(Account).count()
+
+    is_async = isinstance(storage, both_apis.Blocking)
+    result = both_apis.unwrapped(storage).run(Job())
+    assert (storage._wait(result) if is_async else result) == 1

@@ -96,7 +96,8 @@ def note_unsent(entities: Iterable[Any]) -> None:
     stateful = [entity for entity in entities if STATE in entity.__dict__]
     for state in map(instance_state, with_related(stateful)):
         for change in _list_changed_collections(state):
-            _keep_children(None, ref(state), change.relationship, {*map(ref, _list_new_children(change))})
+            # This replaces the earlier record, which would otherwise grow with each attempt during an outage.
+            _kept_children.setdefault(state, {})[change.relationship.key] = {*map(ref, _list_new_children(change))}
 
 
 def _read_edits(state: State) -> _Edits:
