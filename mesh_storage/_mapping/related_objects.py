@@ -27,7 +27,7 @@ def is_query(relationship: RelationshipProperty[Any]) -> bool:
 def list_related(attributes: Mapping[str, Any], relationship: RelationshipProperty[Any]) -> list[Any]:
     """Return the objects that a relationship holds in an object's `__dict__`, without loading any."""
     value = attributes.get(relationship.key)
-    if value is None or relationship.lazy in ("dynamic", "write_only"):
+    if value is None or is_query(relationship):
         return []
     return list(collection_adapter(value)) if relationship.uselist else [value]
 
@@ -41,7 +41,7 @@ def list_members(loaded: Iterable[Loaded]) -> set[_State]:
 
 
 def list_loadable(mapper: Any) -> list[RelationshipProperty[Any]]:
-    return [link for link in mapper.relationships if link.lazy not in ("dynamic", "write_only")]
+    return [link for link in mapper.relationships if not is_query(link)]
 
 
 def list_cascade(roots: set[_State]) -> set[_State]:

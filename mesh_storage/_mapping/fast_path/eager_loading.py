@@ -16,6 +16,7 @@ from mesh_storage._mapping import validation
 from mesh_storage._mapping.column_codecs import NUMBER, numbered_rows
 from mesh_storage._mapping.criteria_cache import Bound, Query, cached
 from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.related_objects import list_loadable
 from mesh_storage._mapping.sql_aliases import internal
 from mesh_storage._postgres.index_access import look_up, seek_expression
 from mesh_storage._postgres.statement import Plan, Row
@@ -34,11 +35,7 @@ def checked_load(model: ModelInfo[Any], load: Any) -> list[Any]:
     """
     is_single = hasattr(load, "property") or isinstance(load, ExecutableOption)
     given: list[Any] = validation.many("load", cast("Any", [load] if is_single else load))
-    loadable = [
-        relationship
-        for relationship in model.mapper.relationships
-        if relationship.lazy not in ("dynamic", "write_only")
-    ]
+    loadable = list_loadable(model.mapper)
     items: list[Any] = []
     for item in given:
         relationship = find_relationship(item)
