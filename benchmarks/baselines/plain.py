@@ -37,7 +37,7 @@ APPEND_ENTRY = """
     SELECT %s::bigint, %s::bigint, %s::jsonb
     FROM (SELECT term, index FROM mesh_consensus_log ORDER BY index DESC LIMIT 1) AS last
     WHERE last.index = %s::bigint AND last.term <= %s::bigint
-    ON CONFLICT DO NOTHING RETURNING created_at
+    RETURNING created_at
 """
 APPEND_ENTRIES = """
     INSERT INTO mesh_consensus_log (term, index, entry)
