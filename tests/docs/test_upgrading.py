@@ -455,7 +455,7 @@ def test_checks_from_0_10_4_find_each_kind_of_damage(mesh_storage_url, raw, tmp_
     raw.execute(TABLES_FOR_0_10_4)
     status, said = run("python", "-c", RESTART_AND_ROLL_BACK, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, said
-    messages = re.search("Search your logs for `(.*?)` and `(.*?)`", (DOCS / "upgrading.md").read_text()).groups()
+    messages = re.search(r"If it logs, look for\s`(.*?)` and `(.*?)`", (DOCS / "upgrading.md").read_text()).groups()
     found = [
         run_check(raw, "Work that was stored twice"),
         [message for message in messages if message in said],
