@@ -7,14 +7,22 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from mesh_storage import ConflictError, InvalidInputError, MissingReferenceError, Node, SerializationError
+from mesh_storage import (
+    AlreadyExistsError,
+    ConflictError,
+    InvalidInputError,
+    MeshStorageError,
+    MissingReferenceError,
+    Node,
+    SerializationError,
+)
 from tests.support.app_migrations import migrate
 from tests.support.helpers import Undo, at_once, listening, node
 
 pytestmark = pytest.mark.one_server
 
 
-def define_models(storage, on_delete=None, **options):
+def define_models(storage, on_delete=None, cascade="all, delete-orphan", **options):
     class Base(orm.DeclarativeBase):
         id = sa.Column(sa.Integer, primary_key=True)
 
@@ -26,7 +34,7 @@ def define_models(storage, on_delete=None, **options):
         __tablename__ = "hosts"
         name = sa.Column(sa.Text)
         shout = orm.query_expression()
-        readings = orm.relationship(Reading, cascade="all, delete-orphan", **options)
+        readings = orm.relationship(Reading, cascade=cascade, **options)
 
     migrate(storage.url, lambda op: Base.metadata.create_all(op.get_bind()))
     return Host, Reading
@@ -152,3 +160,71 @@ def test_tracked_node_gets_a_new_version_only_if_it_is_flagged(storage, is_flagg
             orm.attributes.flag_modified(tracked, "name")
         uow.nodes.update(tracked)
     assert (storage.nodes.get(added.id).row_version != added.row_version) is is_flagged
+
+
+@pytest.mark.parametrize(("flushes", "error"), [(True, sa.exc.IntegrityError), (False, AlreadyExistsError)])
+def test_only_the_last_flush_of_a_savepoint_raises_the_errors_of_the_library(storage, flushes, error):
+    host, _ = define_models(storage)
+    storage.repository(host).add(host(id=1))
+
+    def add_duplicate(uow):
+        uow.session.add(host(id=1))
+        if flushes:
+            uow.session.flush()
+
+    with storage.begin() as uow, pytest.raises(error), uow.savepoint():
+        add_duplicate(uow)
+
+
+def test_detached_orphan_needs_delete_in_a_tracked_unit_of_work(storage):
+    host, reading = define_models(storage, backref="host")
+    storage.repository(host).add(host(id=1, readings=[reading(id=1)]))
+    orphan = storage.repository(reading).get(1, load=[reading.host])
+    orphan.host = None
+    with pytest.raises(MeshStorageError), storage.begin(track_changes=True) as uow:
+        uow.repository(reading).update(orphan)
+    assert storage.repository(reading).count() == 1
+    with storage.begin(track_changes=True) as uow:
+        uow.repository(reading).delete(orphan.id)
+    assert storage.repository(reading).count() == 0
+
+
+@pytest.mark.parametrize(("is_detached", "key"), [(True, None), (False, 1)])
+def test_replaced_child_keeps_its_key_if_the_parent_is_read_in_the_session(storage, is_detached, key):
+    host, reading = define_models(storage, cascade="save-update", backref="host")
+    storage.repository(host).add(host(id=1, readings=[reading(id=1)]))
+    with storage.begin() as uow:
+        parent = uow.repository(host).get(1, load=[host.readings]) if is_detached else uow.session.get(host, 1)
+        (child,) = parent.readings
+        for is_first in (True, False):
+            with suppress(Undo), uow.savepoint():
+                uow.repository(reading).update(child)
+                parent.readings = [uow.session.get(reading, 1)]
+                uow.repository(host).update(parent)
+                if is_first:
+                    raise Undo
+    assert storage.repository(reading).get(1).host_id == key
+
+
+@pytest.mark.parametrize(("reads_inside", "keys"), [(False, [1, 1]), (True, [None, 1])])
+def test_tracked_retry_of_a_one_to_one_move_needs_objects_that_it_has_read(storage, reads_inside, keys):
+    host, reading = define_models(storage, cascade="save-update", backref="host", uselist=False)
+    storage.repository(host).add_many([host(id=key, readings=reading(id=key)) for key in (1, 2)])
+    errors = [SerializationError()]
+
+    def read(source):
+        first, second = source.repository(host).list(load=[host.readings])
+        return first, second, second.readings
+
+    outside = read(storage)
+
+    def work(uow):
+        first, second, moved = read(uow) if reads_inside else outside
+        uow.repository(host).update(second)
+        moved.host = first
+        uow.repository(reading).update(moved)
+        if errors:
+            raise errors.pop()
+
+    storage.run(work, track_changes=True)
+    assert [stored.host_id for stored in storage.repository(reading).list()] == keys
