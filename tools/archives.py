@@ -28,6 +28,7 @@ RELEASES = {
     "0.10.2": ("43cbcfb", "0039"),
     "0.10.3": ("e39b43b", "0039"),
     "0.10.4": ("86328e8", "0039"),
+    "0.10.5": ("2f91fdc", "0039"),
 }
 """The commit and head revision of each earlier release, oldest first."""
 

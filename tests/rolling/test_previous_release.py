@@ -39,7 +39,7 @@ CONTRACT["0.10.0"] = CONTRACT["0.9.0"] = CONTRACT["0.8.0"] = CONTRACT["0.7.0"] =
     "tests/features/messaging/test_deliveries.py",
     "tests/unit_of_work/test_unit_of_work.py",
 ]
-CONTRACT["0.10.4"] = CONTRACT["0.10.3"] = CONTRACT["0.10.2"] = CONTRACT["0.10.1"] = CONTRACT["0.10.0"]
+CONTRACT |= dict.fromkeys(["0.10.1", "0.10.2", "0.10.3", "0.10.4", "0.10.5"], CONTRACT["0.10.0"])
 
 
 def test_current_schema_keeps_all_objects_used_by_previous_release(mesh_storage_url: str, release: Release) -> None:
