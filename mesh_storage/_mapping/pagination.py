@@ -27,7 +27,7 @@ Position: TypeAlias = tuple[str | int, ...]
 @pickled_in()
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
-    """One page of results, in the listing's order. Iterating over it yields its items. Even an empty page is true."""
+    """One page of results, in the listing's order. Iterating over it yields its items. An empty page is false."""
 
     items: list[T]
     """The items on this page."""
@@ -36,6 +36,9 @@ class Page(Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         return iter(self.items)
+
+    def __bool__(self) -> bool:
+        return bool(self.items)
 
 
 def encode(position: Sequence[object]) -> str:

@@ -1,4 +1,4 @@
-"""A `Page` is iterable, but is not treated as a collection by truth tests and serializers."""
+"""A `Page` is iterable, but is not treated as a collection by serializers."""
 
 import asyncio
 import json
@@ -15,10 +15,10 @@ from mesh_storage import Page
 pytestmark = pytest.mark.parametrize("items", [[], [1, 2], [["a", 1]], ["ab", "cd"]], ids=str)
 
 
-def test_page_is_iterable_repeatedly_and_always_true(items: list[Any]) -> None:
+def test_page_is_iterable_repeatedly_and_false_if_empty(items: list[Any]) -> None:
     page = Page(items, None)
     assert list(page) == list(page) == items
-    assert page
+    assert bool(page) == bool(items)
     assert pickle.loads(pickle.dumps(page)) == page  # noqa: S301
 
 
