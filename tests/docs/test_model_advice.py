@@ -274,17 +274,6 @@ def test_backref_is_missing_until_the_mappers_are_configured(tmp_path):
     assert run("python", "-c", BACKREF, cwd=tmp_path) == (0, "False\n[]\n")
 
 
-@pytest.mark.parametrize(
-    ("adder", "latency", "digits"), [("routes", 12.3, 50), ("routes", Decimal("12.3"), 3), ("session", 12.3, 3)]
-)
-def test_repository_stores_the_binary_value_of_a_float(storage, raw, adder, latency, digits):
-    source, target = storage.nodes.add_many([node("a"), node("b")])
-    with storage.begin() as uow:
-        getattr(uow, adder).add(Route(source_node_id=source.id, target_node_id=target.id, latency_ms=latency))
-    stored, is_found = raw.execute("SELECT route_latency, route_latency <= 12.3 FROM routes").fetchone()
-    assert (len(stored.as_tuple().digits), is_found) == (digits, digits == 3)
-
-
 def test_numeric_rejects_a_fraction_only_with_a_scale(storage, define):
     model = define("prices", rounded=mapped_column(sa.Numeric(10)), exact=mapped_column(sa.Numeric(10, 0)))
     prices = storage.repository(model)

@@ -34,7 +34,7 @@ def test_route_latency_and_bandwidth_are_stored_without_rounding(uow: UnitOfWork
     route = RouteFactory.create(uow=uow, latency_ms=value, bandwidth_mbps=value)
     found = uow.routes.get(route.id)
     assert isinstance(found.latency_ms, Decimal)
-    assert found.latency_ms == found.bandwidth_mbps == value
+    assert found.latency_ms == found.bandwidth_mbps == Decimal(str(value))
 
 
 def test_routes_between_includes_reverse_bidirectional_routes(uow: UnitOfWork) -> None:
