@@ -25,7 +25,7 @@ class CachedRead(NamedTuple):
 
     aggregate: str
     call: str
-    arguments: tuple[str, ...]
+    arguments: tuple[str | None, ...]
 
     @property
     def key(self) -> str | None:

@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable
+from types import EllipsisType
 from typing import Literal, TypeAlias, TypedDict
 
 from mesh_storage._features.call_modes import Method
 from mesh_storage._features.nodes.selectors import Selector
+from mesh_storage._mapping import validation
 
 NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
 
 
 class NodeFilters(TypedDict, total=False):
-    """The keyword arguments that select nodes. A node must match all of them, and one that is None is ignored."""
+    """The keyword arguments that select nodes. A node must match all of them.
+
+    None matches NULL in `mesh_id`, `status` and `region_id`, so omit those to accept any value. The other filters
+    ignore None.
+    """
 
     mesh_id: str | None
-    """Select the nodes of this mesh."""
+    """Select the nodes of this mesh, or with None, the nodes without a mesh."""
     status: str | Iterable[str] | None
     """Select nodes with this status, or with one of these statuses. As on the command line, `connected` is short for
     `STATUS_CONNECTED`."""
     region_id: str | None
-    """Select the nodes in this region."""
+    """Select the nodes in this region, or with None, the nodes without a region."""
     name_contains: str | None
     """Select nodes whose name contains this string, ignoring case. `%` and `_` match literally."""
     selector: Selector | None
@@ -33,12 +39,17 @@ class NodeFilters(TypedDict, total=False):
     select all others, including those that have never reported."""
 
 
+def check_mesh_id(mesh_id: str | EllipsisType | None) -> dict[str, str | None]:
+    """Return the `mesh_id` argument of `get_by_name` as a filter, which is empty if the argument was omitted."""
+    return {} if mesh_id is ... else {"mesh_id": None if mesh_id is None else validation.text("mesh_id", mesh_id)}
+
+
 def takes_filters(method: Method) -> Method:
     """Spell out `**filters` in a method's signature, for `help()`, mocks and the reference."""
     signature = inspect.signature(method)
     self, criteria, *options, _ = signature.parameters.values()
     filters = [
-        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=hint.__forward_arg__)
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=..., annotation=hint.__forward_arg__)
         for name, hint in NodeFilters.__annotations__.items()
     ]
     vars(method)["__signature__"] = signature.replace(parameters=[self, criteria, *filters, *options])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import cache
 from hashlib import blake2s
@@ -135,15 +135,17 @@ def _is_after_id(condition: Any) -> bool:
     return getattr(comparison, "operator", None) is operator.gt and comparison.left.compare(Node.id.expression)
 
 
-def _check_status(status: str | Iterable[str] | None) -> tuple[dict[str, Any], list[str]]:
+def _check_status(given: NodeFilters) -> tuple[dict[str, Any], Sequence[str | None]]:
     """Return the filter as a cursor records it, and the stored values that match it."""
-    if status is None:
+    if "status" not in given:
         return {}, []
+    if (status := given["status"]) is None:
+        return {"status": None}, [None]
     values = [status] if isinstance(status, str) else validation.many("status", status)
-    given = sorted({validation.text("status", value, 255) for value in values})
-    filters: dict[str, Any] = {"status": given[0]} if isinstance(status, str) else {"statuses": given}
+    names = sorted({validation.text("status", value, 255) for value in values})
+    filters: dict[str, Any] = {"status": names[0]} if isinstance(status, str) else {"statuses": names}
     # The given spelling still matches, because an application may have relaxed the column's constraint.
-    return filters, sorted({*given, *map(as_status, given)})
+    return filters, sorted({*names, *map(as_status, names)})
 
 
 def _check_values(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -151,13 +153,15 @@ def _check_values(given: Mapping[str, Any]) -> dict[str, Any]:
     if unknown := given.keys() - _FILTERS:
         name = min(unknown)
         raise TypeError(f"a node method got an unexpected keyword argument {name!r}; filter by {', '.join(_FILTERS)}")
-    return {
-        name: validation.text(name, value)
-        if isinstance(column.type, sa.String)
-        else validation.of_column(name, column).one(value)
-        for name, column in COLUMN_FILTERS.items()
-        if (value := given.get(name)) is not None
-    }
+    return {name: _check_value(name, given[name]) for name in COLUMN_FILTERS if name in given}
+
+
+def _check_value(name: str, value: object) -> Any:
+    if value is None:
+        return None
+    column = COLUMN_FILTERS[name]
+    is_text = isinstance(column.type, sa.String)
+    return validation.text(name, value) if is_text else validation.of_column(name, column).one(value)
 
 
 class NodeListing(Listing[M]):
@@ -177,7 +181,7 @@ class NodeListing(Listing[M]):
         self.criteria = [*criteria]
         self._is_distributed = is_distributed
         own_criteria = self.criteria[:]
-        filters, statuses = _check_status(given.get("status"))
+        filters, statuses = _check_status(given)
         compared = _check_values(given)
         values = {name: [value] for name, value in compared.items()} | ({"status": statuses} if filters else {})
         filters |= compared
@@ -201,6 +205,8 @@ class NodeListing(Listing[M]):
         if self._named not in _ORDERS:
             self._named = None
         indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
+        if given.get("mesh_id", "") is None:
+            indexed["id"].remove("mesh_id")  # That index omits the nodes without a mesh.
         # For a selector that no index supports, reading the nodes in sort order is the best plan.
         narrowing = set(filters) if self._uses_label_index else filters.keys() - {"selector"}
         if len(statuses) > 1:
@@ -218,7 +224,7 @@ class NodeListing(Listing[M]):
         self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
         for name, allowed in values.items():
             column = COLUMN_FILTERS.get(name, NODES.columns["status"])
-            matches = seek_expression if self._by_index else operator.eq
+            matches = seek_expression if self._by_index and None not in allowed else operator.eq
             self.criteria.append(matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed))
         joined = self._join_last_seen(model.selected) if self._named == "last_seen" else selected
         super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import EllipsisType
 from typing import Any, Generic, Self, cast
 
 from mesh_storage._features.cache.change_tracker import CachedRead
 from mesh_storage._features.cache.encoding import Encoding
 from mesh_storage._features.changefeed.types import WATCHABLE
 from mesh_storage._features.kv.prefix_range import key_range
+from mesh_storage._features.nodes.filters import check_mesh_id
 from mesh_storage._features.nodes.route_directions import RouteDirection, check_direction
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS
@@ -54,13 +56,13 @@ class AsyncCachedRepository(Generic[M]):
             raise NotFoundError(self._aggregate.name, key)
         return entity
 
-    async def _get_by_name(self, name: str, *mesh_id: str) -> M:
+    async def _get_by_name(self, name: str, *mesh_id: str | None) -> M:
         entities = await self._read("get_by_name", validation.text("name", name, 255), *mesh_id)
         if not entities:
             raise NotFoundError(self._aggregate.name, name, by_name=True)
         return entities[0]
 
-    async def _read(self, call: str, *arguments: str) -> list[M]:
+    async def _read(self, call: str, *arguments: str | None) -> list[M]:
         """Call a repository method through the cache, and return its result as a list of objects."""
         return await self._reader.read(CachedRead(self._name, call, arguments), self._encoding, self._load)
 
@@ -91,15 +93,14 @@ class AsyncCachedMeshes(AsyncCachedRepository[Mesh]):
 class AsyncCachedNodes(AsyncCachedRepository[Node]):
     """Cached read access to nodes."""
 
-    async def get_by_name(self, name: str, mesh_id: str | None = None) -> Node:
-        """Return the node with this name in the given mesh. Without `mesh_id`, the name must match only one node.
+    async def get_by_name(self, name: str, mesh_id: str | EllipsisType | None = ...) -> Node:
+        """Return the node with this name in the given mesh, or in no mesh if `mesh_id` is None.
 
         Raises:
             NotFoundError: No node has this name.
             ConflictError: `mesh_id` is omitted, and several nodes have this name.
         """
-        mesh = [] if mesh_id is None else [validation.text("mesh_id", mesh_id)]
-        return await self._get_by_name(name, *mesh)
+        return await self._get_by_name(name, *check_mesh_id(mesh_id).values())
 
 
 class AsyncCachedRoutes(AsyncCachedRepository[Route]):

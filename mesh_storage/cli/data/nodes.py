@@ -18,6 +18,7 @@ from mesh_storage.cli.data.editing import (
     attributes,
     confirm,
     duplicate_reported_as,
+    filter_by_mesh,
     mesh_named,
     new_values,
     node_named,
@@ -59,21 +60,21 @@ def _items(storage: MeshStorage, *criteria: Any, **filters: Any) -> Iterator[Ite
 
 
 def _list(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    mesh_id = (
-        None if options.mesh is None else storage.run(lambda uow: mesh_named(uow, options.mesh).id, read_only=True)
-    )
-    status = None if options.status is None else [*map(as_status, options.status)]
+    filters = storage.run(lambda uow: filter_by_mesh(uow, options.mesh), read_only=True)
+    if statuses := [*map(as_status, options.status or ())]:
+        filters["status"] = statuses
     criteria: list[Any] = []
     if options.search:
         searched = (Node.name, Node.ip_address)
         criteria.append(
             or_(*(column.collate("default").icontains(options.search, autoescape=True) for column in searched))
         )
-    selector = ",".join(options.selector or ())
-    items = _items(storage, *criteria, mesh_id=mesh_id, status=status, selector=selector, lost=options.lost or None)
+    filters["selector"] = ",".join(options.selector or ())
+    filters["lost"] = options.lost or None
+    items = _items(storage, *criteria, **filters)
     if options.lost:
         return listing(options, "lost nodes", items, _COLUMNS)
-    if as_status("lost") in (status or ()):
+    if as_status("lost") in statuses:
         warn(options, "a node's status does not change when the node is lost; to list lost nodes, use --lost")
     return listing(options, "nodes", items, _COLUMNS)
 

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import event
 from sqlalchemy.orm import Session
 
-from mesh_storage import InvalidInputError, Mesh, Node, NodeFilters, NodeRepository
+from mesh_storage import ConflictError, InvalidInputError, Mesh, Node, NodeFilters, NodeRepository, NotFoundError
 from mesh_storage._features.nodes.listing import COLUMN_FILTERS
 from tests.support import kept_storage
 from tests.support.repository_calls import id_of
@@ -79,9 +79,41 @@ def test_each_filter_selects_the_same_nodes_in_every_method(storage, nodes):
         assert [(node.name, node.port) for node in nodes.list()] == [("other", 8443)]
 
 
-@pytest.mark.parametrize("filters", [{"mesh_id": None}, {"selector": ""}, {"selector": {}}, {"name_contains": ""}])
+@pytest.mark.parametrize("filters", [{"selector": None}, {"selector": ""}, {"selector": {}}, {"name_contains": ""}])
 def test_bulk_write_rejects_filters_that_restrict_nothing(uow, filters):
     with pytest.raises(InvalidInputError, match="would match every node"):
         uow.nodes.delete_many(lost=False, **filters)
     with pytest.raises(InvalidInputError, match="would match every node"):
         uow.nodes.update_many(values={"port": 1}, **filters)
+
+
+@pytest.mark.parametrize("column", ["mesh_id", "region_id", "status"])
+def test_filter_of_none_matches_null_in_every_method(storage, nodes, column):
+    mesh = storage.meshes.add(Mesh(name="office"))
+    nodes.add_many(Node(name=name, ip_address="10.0.0.1", mesh_id=mesh.id, region_id="north") for name in "abcd")
+    filters = {column: None}
+    assert not nodes.exists(**filters)
+    nodes.update_many(Node.name.in_(["b", "d"]), values=filters)
+    assert nodes.count(**filters) == 2
+    assert sorted(node.name for node, _ in nodes.with_state(**filters, batch_size=1)) == ["b", "d"]
+    for order in ("id", "name", "created", "last_seen", Node.port):
+        first = nodes.page(**filters, order_by=order, limit=1)
+        paged = [*first, *nodes.page(**filters, order_by=order, after=first.next)]
+        assert nodes.first(**filters, order_by=order).id == paged[0].id
+        for found in (paged, nodes.list(**filters, order_by=order), nodes.stream(**filters, order_by=order)):
+            assert sorted(node.name for node in found) == ["b", "d"]
+        with pytest.raises(InvalidInputError, match="another listing"):
+            nodes.page(order_by=order, after=first.next)
+    assert nodes.update_many(values={"port": 1}, **filters) == 2
+    assert nodes.delete_many(**filters) == 2
+    assert [(node.name, node.port) for node in nodes.list(order_by="name")] == [("a", 8443), ("c", 8443)]
+
+
+def test_get_by_name_with_a_mesh_of_none_finds_only_a_node_without_a_mesh(storage, nodes):
+    member = nodes.add(Node(name="gw", ip_address="10.0.0.1", mesh_id=storage.meshes.add(Mesh(name="office")).id))
+    with pytest.raises(NotFoundError):
+        nodes.get_by_name("gw", None)
+    for node in (member, nodes.add(Node(name="gw", ip_address="10.0.0.2"))):
+        assert nodes.get_by_name(node.name, node.mesh_id).id == node.id
+    with pytest.raises(ConflictError):
+        nodes.get_by_name("gw")
