@@ -87,6 +87,7 @@ def fill(storage: MeshStorage) -> dict[str, str]:
         uow.meshes.set_join_key(mesh.id, "secret")
         a = uow.nodes.add(Node(name="a", ip_address="10.0.0.1", region_id="region_" + "0" * 26))
         b = uow.nodes.add(Node(name="b", ip_address="::1", port=1))
+        uow.nodes.add(Node(name="member", ip_address="::2", mesh_id=mesh.id))
         there = uow.routes.add(Route(source_node_id=a.id, target_node_id=b.id, latency_ms=Decimal("0.10"), cost=7))
         uow.routes.add(Route(source_node_id=b.id, target_node_id=a.id, bidirectional=True, bandwidth_mbps=Decimal(10)))
         uow.state.put("bytes", bytes(range(256)))
@@ -107,6 +108,8 @@ CALLS: dict[str, Callable[[Any, dict[str, str]], Any]] = {
     "nodes.get": lambda at, ids: at.nodes.get(ids["a"]),
     "nodes.find": lambda at, ids: at.nodes.find(ids["b"]),
     "nodes.get_by_name": lambda at, _: at.nodes.get_by_name("b"),
+    "nodes.get_by_name in any mesh": lambda at, _: at.nodes.get_by_name("member"),
+    "nodes.get_by_name in no mesh": lambda at, _: at.nodes.get_by_name("member", None),
     "routes.get": lambda at, ids: at.routes.get(ids["route"]),
     "routes.find": lambda at, ids: at.routes.find(ids["route"]),
     "routes.between": lambda at, ids: at.routes.between(ids["a"], ids["b"]),
