@@ -178,6 +178,16 @@ def _position_value(number: int, value: str, *, bound: bool) -> Any:
     return parameter.bindparams(sa.bindparam(name, value, type_=_Untyped())) if bound else parameter
 
 
+def _select_as_text(rows: Rows, columns: Sequence[Any]) -> Rows:
+    return rows.with_only_columns(*_position_columns([_Key(column, descending=False) for column in columns]))
+
+
+def _bind_array(values: Iterable[str]) -> Any:
+    """Return an array literal as an untyped parameter, so that the server parses the values as those of a column."""
+    items = ",".join('"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"' for value in values)
+    return sa.bindparam(None, f"{{{items}}}", type_=_Untyped())
+
+
 class _Untyped(sa.types.UserDefinedType[Any]):
     """A type for which SQLAlchemy neither converts a value nor renders a cast."""
 
@@ -294,6 +304,40 @@ class Listing(Generic[M]):
         for within, decided in _ranges(keys, place, bound=True):
             order = [key.ordered(has_nulls=number >= decided) for number, key in enumerate(keys)]
             yield rows.where(*within).order_by(*order)
+
+    def primary_keys(self) -> Bound:
+        """Return the query for the primary keys of all matching rows, as text and in sort order."""
+        kind = "keys", self._purpose()
+        form = self._expressions.form
+        if kind not in self._pages:
+            rows = self._selected.where(*self._expressions.conditions(self._selected))
+            rows = self._sort(rows, [key.ordered(has_nulls=True) for key in self._keys()])
+            rows = _select_as_text(rows, [self.model.columns[name] for name in self.model.keys])
+            self._pages[kind] = self.model.query(rows, form, plan=self._choose_plan())
+        return self._pages[kind].bound({IDENTITIES: None}, form)
+
+    def entity_keys(self) -> Rows:
+        """Return the ORM query that gives the result of `primary_keys` through a Session."""
+        return _select_as_text(self.entities(), self.model.key_attributes)
+
+    def restrict(self, keys: Sequence[KeysetPosition]) -> Listing[M]:
+        """Return a listing of those results of `primary_keys` that still match. Its sort key starts with them."""
+        columns = self.model.key_attributes
+        parts = [*zip(*keys, strict=True)]
+        criteria = [
+            _Key(column, descending=False).compared(operators.eq, sa.any_(_bind_array(part)))
+            for column, part in zip(columns, parts, strict=True)
+            if not isinstance(stored_type(column.type), sa.ARRAY)  # PostgreSQL has no arrays of arrays.
+        ]
+        if len(columns) > 1 or not criteria:  # The conditions above accept any combination of the keys' parts.
+            given = sa.select(*(sa.func.unnest(sa.cast(_bind_array(part), sa.ARRAY(sa.Text))) for part in parts))
+            criteria.append(sa.tuple_(*(sa.cast(column, sa.Text) for column in columns)).in_(given))
+        return Listing(self.model, [*self._expressions.criteria, *criteria], None)
+
+    def has_fixed_order(self) -> bool:
+        """Return whether the sort key consists of columns that identify a row or never change."""
+        fixed = {*self.model.ties, *(column for column in self.model.columns.values() if column.info.get("fixed"))}
+        return all(_key(term).element in fixed for term in self._expressions.order)
 
     def _matching_entities(self) -> Rows:
         return self._entities().where(*self._expressions.for_session(self._entities()))

@@ -5,7 +5,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from mesh_storage._mapping import validation
 from mesh_storage._util.pickle_compat import pickled_in
@@ -39,6 +39,14 @@ class Page(Generic[T]):
 
     def __bool__(self) -> bool:
         return bool(self.items)
+
+
+class StreamCursor(NamedTuple):
+    """The `after` argument with which a stream reads a page. Unlike a cursor, it survives changes of the sort keys."""
+
+    keys: Sequence[Sequence[str]] | None = None
+    """The primary keys of all rows as text, in the order that they had when the first page was read."""
+    offset: int = 0
 
 
 def encode(position: Sequence[object]) -> str:
