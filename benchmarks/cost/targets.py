@@ -1,7 +1,8 @@
-"""The limits for the counts of each call."""
+"""The limits for the counts and the CPU time of each call."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -26,6 +27,14 @@ class Target(NamedTuple):
     statements: int
     round_trips: int
     relative_to_pool: float | None
+    """None for the reads and writes of models. `CPU_LIMITS` replaces their limits on instructions."""
+
+
+class CpuLimit(NamedTuple):
+    """The limit for a call's client CPU time, relative to a plain Session or to the same call in a release."""
+
+    ratio: float
+    baseline: str
 
 
 Costs = dict[str, Cost]
@@ -38,20 +47,40 @@ TARGETS = {
     "append log entry": Target(3, 2, 1.05),
     "read 100 log entries": Target(2, 1, 1.05),
     "look up route": Target(1, 1, 0.6),
-    "get node": Target(1, 1, 0.609),
-    "get and update node": Target(4, 3, 1.85),
+    "get node": Target(1, 1, None),
+    "get and update node": Target(4, 3, None),
     "claim and ack (direct)": Target(3, 2, 1.55),
-    "page of 50 devices": Target(1, 1, 2.45),
-    "add 100 nodes": Target(5, 2, 1.65),
+    "page of 50 devices": Target(1, 1, None),
+    "add 100 nodes": Target(5, 2, None),
     "add 1,000 nodes": Target(5, 2, None),
     "add 1,000 devices": Target(3, 2, None),
+}
+SESSION = "Session"
+CPU_RELEASE = "0.10.5"
+"""The last release that wrote objects without a Session."""
+CPU_LIMITS = {
+    ("get", "unit of work"): CpuLimit(0.5, SESSION),
+    ("page of 100", "unit of work"): CpuLimit(0.5, SESSION),
+    ("add", "unit of work"): CpuLimit(1.1, SESSION),
+    ("get and update", "unit of work"): CpuLimit(1.1, SESSION),
+    ("add_many of 1,000", "unit of work"): CpuLimit(0.3, SESSION),
+    ("add", "direct"): CpuLimit(0.6, SESSION),
+    ("put", "direct"): CpuLimit(2, CPU_RELEASE),
+    ("get", "direct"): CpuLimit(1.1, CPU_RELEASE),
+    ("page of 100", "direct"): CpuLimit(1.1, CPU_RELEASE),
+    **{
+        (name, form): CpuLimit(1.03, CPU_RELEASE)
+        for name in ("heartbeat", "state.put", "send, claim and ack")
+        for form in ("direct", "unit of work")
+    },
 }
 
 
 def find_regressions(ours: Costs, release: Costs, instruction_limit: float = RELEASE_LIMIT) -> Iterator[str]:
     """Describe each count that has grown too much since a release."""
-    limits = {"statements": 1, "round trips": 1, "instructions": instruction_limit}
     for name, cost in ours.items():
+        instructions = instruction_limit if TARGETS[name].relative_to_pool else math.inf
+        limits = {"statements": 1, "round trips": 1, "instructions": instructions}
         for (unit, limit), now, before in zip(limits.items(), cost, release[name], strict=True):
             if now > before * limit:
                 yield f"{name} takes {now:,} {unit} instead of {before:,}"

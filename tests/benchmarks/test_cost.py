@@ -10,7 +10,8 @@ from contextlib import nullcontext
 import pytest
 
 from benchmarks.cost import __main__ as command
-from benchmarks.cost.targets import TARGETS, Cost, find_misses, find_regressions
+from benchmarks.cost import cpu
+from benchmarks.cost.targets import CPU_LIMITS, TARGETS, Cost, find_misses, find_regressions
 from tests.support.platforms import needs_linux
 from tools import archives
 
@@ -27,19 +28,41 @@ def test_calls_send_the_expected_statements_and_round_trips(api, mesh_storage_ur
     ("cost", "expected"),
     [
         (Cost(2, 1, 102), []),
-        (Cost(3, 2, 105), ["put takes 105 instructions instead of 100"]),
-        (Cost(3, 3, 90), ["put takes 3 round trips instead of 2"]),
-        (Cost(4, 2, 90), ["put takes 4 statements instead of 3"]),
+        (Cost(3, 2, 105), ["put state takes 105 instructions instead of 100"]),
+        (Cost(3, 3, 90), ["put state takes 3 round trips instead of 2"]),
+        (Cost(4, 2, 90), ["put state takes 4 statements instead of 3"]),
     ],
 )
 def test_each_count_can_be_a_regression(cost, expected):
-    assert [*find_regressions({"put": cost}, {"put": Cost(3, 2, 100)})] == expected
+    assert [*find_regressions({"put state": cost}, {"put state": Cost(3, 2, 100)})] == expected
+
+
+def test_model_call_may_take_more_instructions_than_a_release_but_no_more_statements():
+    regressions = find_regressions({"get node": Cost(2, 1, 300)}, {"get node": Cost(1, 1, 100)})
+    assert [*regressions] == ["get node takes 2 statements instead of 1"]
+
+
+@pytest.mark.parametrize(("times", "fails"), [([50], False), ([60, 51, 49], False), ([60, 60, 60, 51], True)])
+def test_cpu_limit_fails_only_if_every_process_exceeds_it(times, fails, monkeypatch):
+    remaining = {"sync": [10], "async": [*times]}
+    monkeypatch.setattr(cpu, "measure", lambda api, calls, _: dict.fromkeys(calls, (remaining[api].pop(0), 100)))
+    message = "^get, unit of work, async takes 0.510 times the CPU of Session, but the limit is 0.5$"
+    with pytest.raises(SystemExit, match=message) if fails else nullcontext():
+        command.main(["--cpu", "--only", "get, unit of work", "--against", ""])
+    assert remaining == {"sync": [], "async": []}
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_every_call_with_a_cpu_limit_is_timed(api, monkeypatch):
+    monkeypatch.setattr(cpu, "ROUNDS", 1)
+    assert cpu.measure(api, CPU_LIMITS, archives.ROOT).keys() == CPU_LIMITS.keys()
 
 
 def test_calls_are_compared_with_their_own_baselines():
-    counts = {"get node": 61, "get state": 59, "add 1,000 nodes": 1000, "add 1,000 devices": 2400}
+    counts = {"get message": 61, "get state": 59, "get node": 300, "add 1,000 nodes": 1000, "add 1,000 devices": 2400}
     misses = find_misses({name: Cost(1, 1, n) for name, n in counts.items()}, dict.fromkeys(counts, Cost(1, 1, 100)))
-    assert [miss.split(" times")[0] for miss in misses] == ["get node takes 0.610", "add 1,000 devices takes 2.400"]
+    assert [miss.split(" times")[0] for miss in misses] == ["get message takes 0.610", "add 1,000 devices takes 2.400"]
 
 
 @pytest.mark.parametrize(
@@ -55,6 +78,7 @@ def test_gate_fails_only_for_a_limit_that_every_layout_exceeds(layouts, exceeded
 
     monkeypatch.setattr(command.shutil, "which", lambda name: name if name == "valgrind" else None)
     monkeypatch.setattr(command, "_check", check)
+    monkeypatch.setattr(command, "CPU_LIMITS", {})
     with pytest.raises(SystemExit, match=f"^{exceeded}$") if exceeded else nullcontext():
         command.main(["--against", ""])
     assert counted == [*range(len(layouts))]
