@@ -52,7 +52,7 @@ def check_awaited() -> None:
     """Do nothing, because the sync API can perform I/O anywhere."""
 
 
-def for_caller(session: Session) -> Session:
+def for_caller(session: Session, _bind: object) -> Session:
     """Return the session unchanged. The async API wraps it in an `AsyncSession`."""
     return session
 

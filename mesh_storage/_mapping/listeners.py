@@ -10,11 +10,11 @@ from sqlalchemy.orm import Mapper
 from mesh_storage._adapters.sqlalchemy import get_listeners
 from mesh_storage._mapping.fast_path.allowlist_extensions import ignores_model
 
-READS, WRITES, DELETES = ALL_CALLS = "reads", "writes", "deletes"
+READS, WRITES = ALL_CALLS = "reads", "writes"
 
 
 class FallbackReasons:
-    """Tracks the model features and event listeners that force reads, writes or deletes to use a Session."""
+    """Tracks the model features and event listeners that force reads or writes to use a Session."""
 
     def __init__(self) -> None:
         self._features: dict[str, list[str]] = {call: [] for call in ALL_CALLS}
@@ -32,7 +32,7 @@ class FallbackReasons:
     def watch(self, target: object, events: Mapping[str, Sequence[str]], noun: str) -> None:
         """Track the listeners of SQLAlchemy events.
 
-        `events` maps each event name to the calls (reads, writes or deletes) that need a Session if the event has a
+        `events` maps each event name to the calls (reads or writes) that need a Session if the event has a
         listener.
         """
         for event, calls in events.items():

@@ -22,6 +22,7 @@ class OfflineEngine:
 
     def __init__(self, engine: Engine) -> None:
         vars(self).update(dialect=engine.dialect, driver=engine.driver, name=engine.name, url=engine.url, engine=self)
+        vars(self)["sync_engine"] = self  # An `AsyncSession` requires this of its `bind`.
 
     def __getattr__(self, name: str) -> NoReturn:
         # `hasattr` must not hide the error if the caller, or SQLAlchemy's `listen`, looks for a method of an engine.

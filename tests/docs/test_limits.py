@@ -120,14 +120,14 @@ def test_tracked_retry_of_add_drops_the_write_only_children_of_an_outside_object
         if errors:
             raise errors.pop()
 
-    storage.run(work, track_changes=True)
+    storage.run(work)
     assert (storage.repository(host).count(), storage.repository(reading).count()) == (1, 0)
 
 
 def test_expression_is_none_after_a_tracked_savepoint_has_rolled_back(storage):
     host, _ = define_models(storage)
     storage.repository(host).add(host(id=1, name="a"))
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         read = uow.repository(host).get(1, load=[orm.with_expression(host.shout, sa.func.upper(host.name))])
         assert read.shout == "A"
         with suppress(Undo), uow.savepoint():
@@ -144,7 +144,7 @@ def test_equal_value_after_a_tracked_commit_is_a_change_for_listeners(storage):
     def record(_mapper, _connection, target):
         changes.append(sa.inspect(target).attrs.name.history.has_changes())
 
-    with listening("before_update", record, host), storage.begin(track_changes=True) as uow:
+    with listening("before_update", record, host), storage.begin() as uow:
         read = uow.repository(host).get(1)
         uow.commit()
         read.name = "a"
@@ -154,7 +154,7 @@ def test_equal_value_after_a_tracked_commit_is_a_change_for_listeners(storage):
 @pytest.mark.parametrize("is_flagged", [False, True])
 def test_tracked_node_gets_a_new_version_only_if_it_is_flagged(storage, is_flagged):
     added = storage.nodes.add(node())
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(added.id)
         if is_flagged:
             orm.attributes.flag_modified(tracked, "name")
@@ -181,10 +181,10 @@ def test_detached_orphan_needs_delete_in_a_tracked_unit_of_work(storage):
     storage.repository(host).add(host(id=1, readings=[reading(id=1)]))
     orphan = storage.repository(reading).get(1, load=[reading.host])
     orphan.host = None
-    with pytest.raises(MeshStorageError), storage.begin(track_changes=True) as uow:
+    with pytest.raises(MeshStorageError), storage.begin() as uow:
         uow.repository(reading).update(orphan)
     assert storage.repository(reading).count() == 1
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         uow.repository(reading).delete(orphan.id)
     assert storage.repository(reading).count() == 0
 
@@ -226,5 +226,5 @@ def test_tracked_retry_of_a_one_to_one_move_needs_objects_that_it_has_read(stora
         if errors:
             raise errors.pop()
 
-    storage.run(work, track_changes=True)
+    storage.run(work)
     assert [stored.host_id for stored in storage.repository(reading).list()] == keys

@@ -231,7 +231,7 @@ def test_increased_version_fails_alone_and_overwrites_one_other_write(storage, d
         racks.update(rack)
     racks.update_many(model.id == 1, values={"name": "theirs"})
     racks.update(rack)
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.repository(model).get(1)
         tracked.version += 1
     assert (racks.get(1).name, racks.get(1).version) == ("mine", 4)
@@ -299,7 +299,7 @@ class Digits(sa.TypeDecorator):
 
 def test_rejected_criterion_aborts_a_call_through_a_session_unless_it_has_a_savepoint(storage, define):
     model = define("codes", code=mapped_column(Digits))
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         codes = uow.repository(model)
         with pytest.raises(MeshStorageError), uow.savepoint():
             codes.list(model.code == "letters")

@@ -53,7 +53,7 @@ def test_rollback_does_not_recover_from_a_cancelled_statement_of_a_session(mesh_
         with pytest.raises(MeshStorageError):
             await uow.state.count()
 
-    run_async(mesh_storage_url, work, track_changes=True)
+    run_async(mesh_storage_url, work)
 
 
 def test_cancelled_commit_may_be_stored(storage, mesh_storage_url):
@@ -128,7 +128,7 @@ def test_tracked_object_has_an_async_session_once_that_was_accessed(storage, mes
         assert async_object_session(tracked) is None
         assert uow.session is async_object_session(tracked)
 
-    run_async(mesh_storage_url, work, track_changes=True)
+    run_async(mesh_storage_url, work)
 
 
 @pytest.mark.parametrize(("has_own_block", "expected"), [(False, 0), (True, 1)])

@@ -158,7 +158,7 @@ with MeshStorage.open() as storage:
     with storage.begin() as uow:
         Base.metadata.create_all(uow.session.connection())
     for name in ("ada", "bob", "eve"):
-        with storage.begin(track_changes=True) as uow:
+        with storage.begin() as uow:
             site = uow.repository(Site).add(Site())
             site.data[name] = {"ada": 1, "bob": 2, "eve": 3}[name]
             site.tags.append(name)
@@ -419,7 +419,7 @@ def delete_orphans(uow):
 with MeshStorage.open() as storage:
     storage.run(lambda uow: uow.session.execute(sa.text("INSERT INTO payments (reference) VALUES ('restart')")))
     for write in (delete_orphans, lambda uow: uow.repository(Reading).add(Reading(host=read_host(1)))):
-        with storage.begin(track_changes=True) as uow:
+        with storage.begin() as uow:
             write(uow)
             try:
                 uow.rollback()

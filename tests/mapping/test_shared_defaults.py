@@ -230,7 +230,7 @@ def test_change_of_a_default_alters_neither_another_object_nor_a_later_row(
 def test_tracked_change_of_a_default_is_stored_in_its_own_row(storage, define_site, kind, default, edit, expected):
     model = define_site(kind, default=default)
     for name in ("ams", "fra"):
-        with storage.begin(track_changes=True) as uow:
+        with storage.begin() as uow:
             edit(uow.repository(model).add(model()).data, name)
     assert read_data(storage, model) == expected
 

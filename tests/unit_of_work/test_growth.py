@@ -63,7 +63,7 @@ def assert_linear(measure):
 def test_tracked_add_many_of_the_children_of_one_parent_is_linear(storage, parent):
     def measure(count):
         old = read_new_host(storage, count)
-        with storage.begin(track_changes=True) as uow:
+        with storage.begin() as uow:
             if parent == "new with stored children":
                 disks = uow.repository(Disk).list(Disk.host_id == old.id)
                 host = Host(disks=disks)

@@ -132,7 +132,7 @@ class PlainStorage:
                 return
 
 
-def repeat(storage, work, rollback, *, times=1, track_changes=True):
+def repeat(storage, work, rollback, *, times=1):
     """Roll the work back twice, run it another `times` times, and commit."""
     errors = [SerializationError(), SerializationError()]
 
@@ -260,7 +260,7 @@ def test_child_without_a_backref_keeps_its_parent_if_the_flush_fails_before_it(s
     conflict = "IF nextval('calls') = 1 THEN RAISE serialization_failure; END IF; RETURN NULL;"
     with trigger(raw, conflict, "TRIGGER conflict AFTER UPDATE ON hosts"):
         storage.run(
-            lambda uow: uow.repository(models.Audit).add(models.Audit(host=host, reading=reading)), track_changes=True
+            lambda uow: uow.repository(models.Audit).add(models.Audit(host=host, reading=reading))
         )
     assert list_readings(raw) == [(1, -1), (2, -1)]
 
@@ -293,7 +293,7 @@ def test_child_that_the_work_only_appends_is_reported(storage, raw, models, capl
 
 def test_savepoint_reports_a_duplicate_child_of_a_detached_parent(storage, raw, models):
     host = read_host(storage, models)
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         with pytest.raises(AlreadyExistsError), uow.savepoint():
             uow.repository(models.Reading).add(models.Reading(id=-1, value=5, host=host))
         add_child(uow, models, host)
@@ -301,7 +301,7 @@ def test_savepoint_reports_a_duplicate_child_of_a_detached_parent(storage, raw, 
 
 
 def test_block_ends_normally_after_the_rollback_of_an_unflushed_child(storage, raw, models):
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         host = read_host(uow, models)
         host.readings.add(models.Reading(value="high"))
         with pytest.raises(InvalidInputError):
@@ -355,7 +355,7 @@ def test_retry_stores_the_move_of_a_detached_child(storage, raw, has_backref, ro
 
 def test_rollback_keeps_a_foreign_key_that_the_caller_has_assigned(storage, raw, models):
     disk = storage.repository(models.Disk).get(-8)
-    with suppress(Undo), storage.begin(track_changes=True) as uow:
+    with suppress(Undo), storage.begin() as uow:
         uow.repository(models.Audit).add(models.Audit(disk=disk))
         disk.host_id = -2
         raise Undo

@@ -6,11 +6,9 @@ import logging
 from collections.abc import Iterable
 from datetime import datetime
 
-from sqlalchemy import ARRAY, ColumnElement, DateTime, Text, exists, func, literal
+from sqlalchemy import ARRAY, ColumnElement, DateTime, Text, exists, func, inspect, literal
 
-from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage.models import Mesh
-from mesh_storage.models.base import is_new
 from mesh_storage.models.inspection import unlisted
 
 logger = logging.getLogger("mesh_storage")
@@ -57,6 +55,5 @@ def _knows_hash(mesh: Mesh) -> bool:
 
 def _was_read(mesh: Mesh) -> bool:
     """Return whether a mesh comes from a database, even if `make_transient` has removed its identity since."""
-    if (state := vars(mesh).get(STATE)) is None:
-        return not is_new(mesh)
-    return bool(state.detached or (not state.persistent and not is_new(mesh) and state.attrs.created.history.unchanged))
+    state = inspect(mesh)
+    return bool(state.detached or (not state.persistent and state.attrs.created.history.unchanged))

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from operator import attrgetter
+from collections.abc import Iterable, Sequence
 from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy.orm import QueryableAttribute, RelationshipProperty, aliased
-from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import ExecutableOption, expects_join
 from mesh_storage._mapping import validation
@@ -70,7 +69,7 @@ class Related:
     def __init__(self, model: ModelInfo[Any], relationship: RelationshipProperty[Any]) -> None:
         self._model = model
         self._relationship = relationship
-        self._target: ModelInfo[Any] = model_of(relationship.mapper.class_)
+        self.target: ModelInfo[Any] = model_of(relationship.mapper.class_)
 
     def select(self, entities: Sequence[Any], *, is_distributed: bool) -> Bound:
         """Return the query for the related rows. Each row ends with the index of its parent in `entities`."""
@@ -82,20 +81,20 @@ class Related:
         query = cached((model, self._relationship, is_distributed), lambda: self._query(is_distributed=is_distributed))
         return query.bound({NUMBER: list(range(len(entities))), **keys})
 
-    def give(self, entities: Sequence[Any], rows: Sequence[Row]) -> list[Any]:
-        """Set the relationship on each parent, and return the related objects, of which there is one for each row."""
+    def give(self, entities: Sequence[Any], rows: Sequence[Row], related: Iterable[Any]) -> None:
+        """Set the relationship on each parent that lacks it. `related` has an object for each row."""
         relationship = self._relationship
-        key = attrgetter(*self._target.keys)
         known: dict[Any, Any] = {}
         by_number = defaultdict[int, dict[Any, Any]](dict)
-        for (*_, number), related in zip(rows, self._target.load(rows), strict=True):
-            by_number[number].setdefault(key(related), known.setdefault(key(related), related))
+        for row, member in zip(rows, related, strict=True):
+            key = instance_state(member).key
+            by_number[row[-1]][key] = known.setdefault(key, member)
         for number, entity in enumerate(entities):
-            children = list(by_number[number].values())
-            set_committed_value(
-                entity, relationship.key, children if relationship.uselist else next(iter(children), None)
-            )
-        return [*known.values()]
+            members = list(by_number[number].values())
+            if relationship.key not in vars(entity):
+                set_committed_value(
+                    entity, relationship.key, members if relationship.uselist else next(iter(members), None)
+                )
 
     def _query(self, *, is_distributed: bool) -> Query:
         model = self._model
@@ -107,12 +106,12 @@ class Related:
             for name, (key, codec) in zip(model.keys, values.items(), strict=True)
         ]
         # Citus cannot look up a distributed node state for each row.
-        if self._relationship in LIBRARY_OBJECTS and not (is_distributed and self._target.model is NodeState):
+        if self._relationship in LIBRARY_OBJECTS and not (is_distributed and self.target.model is NodeState):
             return self._look_up(parents)
-        rows = sa.select(*self._target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
+        rows = sa.select(*self.target.selected.selected_columns, parents.c[NUMBER]).select_from(parent)
         rows = rows.join(parents, sa.and_(*key_matches)).join(getattr(parent, self._relationship.key))
-        rows = rows.order_by(*self._relationship.order_by or self._target.ties)
-        return self._target.query(rows, of_arrays=True, plan=Plan.FREE)
+        rows = rows.order_by(*self._relationship.order_by or self.target.ties)
+        return self.target.query(rows, of_arrays=True, plan=Plan.FREE)
 
     def _look_up(self, parents: Any) -> Query:
         """Return the query for one of the library's relationships, which all join by a single indexed column."""
@@ -120,5 +119,5 @@ class Related:
         (key,) = self._model.ties
         parent = sa.select(local, parents.c[NUMBER]).where(seek_expression(key, parents.c[internal("key", 0)]))
         found = look_up(parents, parent.order_by(key)).subquery()
-        rows = look_up(found, self._target.selected.add_columns(found.c[NUMBER]).where(remote == found.c[0]))
-        return self._target.query(rows.order_by(rows.selected_columns[self._target.ties[0].name]), of_arrays=True)
+        rows = look_up(found, self.target.selected.add_columns(found.c[NUMBER]).where(remote == found.c[0]))
+        return self.target.query(rows.order_by(rows.selected_columns[self.target.ties[0].name]), of_arrays=True)

@@ -10,8 +10,10 @@ from sqlalchemy import bindparam, inspect, select, tuple_
 from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
 from sqlalchemy.orm.attributes import set_committed_value
 
-from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._adapters.sqlalchemy import events_of, is_query_expression
 from mesh_storage._mapping.fast_path.allowlist_extensions import ignores_model
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage.models.hidden_attributes import hide_again, list_hidden
 
 _BATCH_SIZE = 2000
 """Maximum number of objects to reload with one statement.
@@ -32,10 +34,19 @@ def reload_columns(
         state = inspect(entity)
         groups[state.mapper, tuple(sorted(names_of(state)))].append(entity)
     missing: list[Any] = []
+    hidden = [(entity, name) for group in groups.values() for entity in group for name in list_hidden(entity)]
     for (mapper, names), group in groups.items():
         for start in range(0, len(group), _BATCH_SIZE):
             missing += _reload(session, mapper, names, group[start : start + _BATCH_SIZE])
+    hide_again(hidden)
     return missing
+
+
+def list_current_columns(state: InstanceState[Any]) -> set[str]:
+    """Return the columns that a query loads, and the deferred ones that the object has."""
+    columns = (column for column in state.mapper.column_attrs if not is_query_expression(column))
+    names = {column.key for column in columns if column.key in state.dict or not column.deferred}
+    return names.union(list_hidden(state.obj()))
 
 
 def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entities: list[Any]) -> list[Any]:
@@ -52,7 +63,7 @@ def _reload(session: Session, mapper: Mapper[Any], names: tuple[str, ...], entit
     query = select(*key, *columns).select_from(mapper.persist_selectable).where(is_wanted)
     refreshed: list[Any] = []
     has_unmatched_rows = False
-    for row in session.connection().execute(query).all():
+    for row in session.connection().execute(query, execution_options=model_of(mapper.class_).forced_plan).all():
         values: tuple[Any, ...] = tuple(row)
         identity = inspect(entities[0]).identity if len(entities) == 1 else values[: len(key)]
         entity = by_identity.pop(identity, None)

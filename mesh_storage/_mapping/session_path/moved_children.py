@@ -60,25 +60,12 @@ def check_cascade(session: Session, entity: Any) -> None:
             if _has_unwritten_removal(session, change):
                 field = f"{state.class_.__name__}.{relationship.key}"
                 raise InvalidInputError(
-                    f"cascade=True would delete an object that was removed from {field} only in memory; update its "
+                    f"the cascade would delete an object that was removed from {field} only in memory; update its "
                     "new parent first, or pass the primary key to delete all stored children",
                     field=field,
                 )
             pending += [child for child in change.unchanged if child not in seen]
             seen.update(change.unchanged)
-
-
-def find_stored_members(
-    session: Session, relationship: RelationshipProperty[Any], pairs: list[tuple[State, State]]
-) -> dict[State, list[State]]:
-    """Return the children that are still stored under their paired parent, even if the session's filters hide them."""
-    members = defaultdict[State, list[State]](list)
-    if pairs:
-        parent_keys = _read_parent_keys(session.connection(), relationship, {child for _, child in pairs})
-        for parent, child in pairs:
-            if _get_key(parent) in parent_keys[child]:
-                members[parent].append(child)
-    return members
 
 
 def _has_unwritten_removal(session: Session, change: RelationshipChange) -> bool:
@@ -105,7 +92,7 @@ def _forget_removal(change: RelationshipChange, children: list[State]) -> None:
 
 
 def _read_parent_keys(
-    source: Session | sa.Connection, relationship: RelationshipProperty[Any], children: Collection[State]
+    session: Session, relationship: RelationshipProperty[Any], children: Collection[State]
 ) -> dict[State, set[Any]]:
     """Return the primary keys of each child's stored parents.
 
@@ -118,7 +105,7 @@ def _read_parent_keys(
     query = sa.select(*child_key, *(getattr(alias, name) for name in parent.keys))
     query = query.select_from(alias).join(getattr(alias, relationship.key).of_type(target.model))
     found = defaultdict[Any, set[Any]](set)
-    for row in source.execute(query.where(target.has_any_key([child.identity or () for child in children]))):
+    for row in session.execute(query.where(target.has_any_key([child.identity or () for child in children]))):
         values: tuple[Any, ...] = tuple(row)
         found[target.canonical_key(values[: len(child_key)])].add(parent.canonical_key(values[len(child_key) :]))
     return {child: found[_get_key(child)] for child in children}

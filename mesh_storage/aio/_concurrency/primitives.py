@@ -51,14 +51,14 @@ def check_awaited() -> None:
     await_only(do_nothing())
 
 
-def for_caller(session: Session) -> AsyncSession:
+def for_caller(session: Session, bind: Any) -> AsyncSession:
     """Wrap a `Session` in the `AsyncSession` that callers of the async API use."""
 
     def factory(**_: object) -> Session:
         return session
 
     # The SQLAlchemy documentation allows any callable as `sync_session_class`.
-    return AsyncSession(sync_session_class=cast("Any", factory))
+    return AsyncSession(bind, sync_session_class=cast("Any", factory))
 
 
 async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -16,11 +16,12 @@ from mesh_storage._postgres.transaction.options import Durability, TransactionOp
 from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage._util.clock import now
 from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
+from mesh_storage._util.open_unit import OPEN_UNIT
 from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._direct.batcher import AsyncBatcher
 from mesh_storage.aio._direct.call import AsyncCall, MethodCall
 from mesh_storage.aio._direct.shared import AsyncSharedState
-from mesh_storage.aio._lifecycle.unit_of_work_context import CALLERS_UNIT, AsyncUnitOfWorkContext
+from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio._postgres.checkout import NO_CONNECTION
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -84,7 +85,7 @@ class AsyncCallExecutor:
         caller = in_flight.new_caller()
         failure = None
         call: Any = work
-        if (unit := CALLERS_UNIT.get()) is not None and (mode or call.mode) is not CallMode.READ:
+        if (unit := OPEN_UNIT.get()) is not None and (mode or call.mode) is not CallMode.READ:
             unit.note_direct_write(self.shared.pool)
         batcher = self.batcher
         batcher = batcher if batcher and mode is None and caller is not None and batcher.is_needed(call) else None

@@ -20,24 +20,18 @@ _HAS_NO_WRITES = b"SELECT WHERE pg_current_xact_id_if_assigned() IS NULL"
 
 
 class AsyncBeginListeners:
-    """The `after_begin` listeners of the sessions that begin inside one savepoint."""
+    """The `after_begin` listeners of a session that begins inside one savepoint."""
 
     def __init__(self, transaction: AsyncTransaction, savepoint_name: bytes) -> None:
         self._transaction = transaction
         self._depth = len(transaction.savepoints) + 1
         self._name = savepoint_name
-        self._has_followed = False
         self._are_inside = False
 
     def follow(self, session: Session) -> None:
-        """Add a last listener to `uow.session`, or to the first private session, before it connects."""
-        transaction = self._transaction
-        if session is transaction.session:
-            transaction.pin_savepoint()  # Its own savepoints will be inside this one, which must then stay.
-        elif self._has_followed:
-            return
+        """Add a last listener to `uow.session` before it connects."""
+        self._transaction.pin_savepoint()  # The session's own savepoints will be inside this one, which must then stay.
         if events_of(session).after_begin:
-            self._has_followed = True
             event.listen(session, "after_begin", self._run_last, once=True)
 
     async def repeat_if_undone(self) -> None:

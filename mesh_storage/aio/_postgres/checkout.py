@@ -202,11 +202,6 @@ class AsyncCheckout(Generic[TransactionT]):
                 await call_sqlalchemy(connection.events.begin)
         return wrapper
 
-    async def end_reading(self) -> None:
-        """End a transaction that `share` began for a single read. Call this method through `perform`."""
-        self.connection.begin = b""
-        await call_sqlalchemy(self.connection.sqlalchemy.commit)
-
     async def commit_with_events(self, sql: bytes) -> None:
         """Let SQLAlchemy send the COMMIT, so that a `commit` listener can still write, or prevent the commit."""
         self.connection.commit_sql = sql

@@ -12,7 +12,6 @@ from mesh_storage._features.nodes.route_directions import ROUTES, RouteDirection
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.criteria_cache import Query
 from mesh_storage._mapping.keyset import Listing
-from mesh_storage._mapping.listeners import READS
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models.type_variables import RouteT
@@ -60,4 +59,4 @@ class AsyncRouteRepository(AsyncModelRepository[RouteT]):
             return Listing(self._model, [matches], None, is_paged=False)
 
         query = _select_routes(self._model, direction, has_target="b" in ends)
-        return await self._path(READS).look_up(query.bound(ends), build_listing, (), None)
+        return await self._path().look_up(query.bound(ends), build_listing, (), None)

@@ -69,7 +69,7 @@ def test_update_that_resets_nothing_does_not_warn(storage, node, caplog):
 
 def test_update_of_a_pending_node_does_not_warn(storage, caplog):
     mesh_id = storage.meshes.add(Mesh(name="europe")).id
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         mesh = uow.meshes.get(mesh_id, load=[Mesh.nodes])
         mesh.nodes.append(node := Node(name="ams", ip_address="10.0.0.1"))
         uow.nodes.update(node)

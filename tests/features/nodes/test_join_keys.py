@@ -111,7 +111,7 @@ def test_tracked_retry_keeps_the_join_key_of_a_mesh_that_was_read_back(storage, 
         if conflicts:
             raise conflicts.pop()
 
-    storage.run(work, track_changes=True)
+    storage.run(work)
     assert not is_open(storage, storage.meshes.get_by_name("branch").id)
 
 
@@ -183,7 +183,7 @@ def test_rollback_restores_the_hash_that_a_put_has_replaced(other, office, track
 
 def test_tracked_mesh_shows_the_key_that_was_set_last(storage, other, office):
     storage.meshes.set_join_key(office.id, "a guess")
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         mesh = uow.meshes.get(office.id)
         uow.meshes.set_join_key(mesh.id, "secret")
         with undone(uow):

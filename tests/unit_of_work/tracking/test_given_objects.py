@@ -21,7 +21,7 @@ def run_twice(storage, work):
         if len(attempts) == 1:
             raise ConflictError("try again", retryable=True)
 
-    storage.run(attempt, track_changes=True)
+    storage.run(attempt)
 
 
 def test_retry_of_an_add_inserts_the_links(url, storage, raw):
@@ -51,7 +51,7 @@ def test_retry_repeats_the_changes_that_follow_an_update(url, storage, raw):
 def test_update_writes_related_objects_even_if_the_session_has_the_row(storage, is_known):
     site = storage.repository(Site).get(1, load=[Site.racks])
     site.racks[0].name = "changed"
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         known = uow.repository(Site).get(1) if is_known else site
         assert uow.repository(Site).update(site) is known
     assert storage.repository(Rack).get(1).name == "changed"
@@ -59,7 +59,7 @@ def test_update_writes_related_objects_even_if_the_session_has_the_row(storage, 
 
 @pytest.mark.parametrize("method", ["add", "put"])
 def test_tracked_object_cannot_be_copied_by_changing_its_key(storage, method):
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         tag = uow.repository(Tag).get(2)
         tag.id = 9
         with pytest.raises(InvalidInputError, match=r"Tag\.id was changed"):
@@ -68,7 +68,7 @@ def test_tracked_object_cannot_be_copied_by_changing_its_key(storage, method):
 
 def test_put_stores_an_object_that_was_deleted(storage):
     storage.repository(Tag).add(Tag(id=9))
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tags = uow.repository(Tag)
         tag = tags.get(9)
         tags.delete(tag)
@@ -78,7 +78,7 @@ def test_put_stores_an_object_that_was_deleted(storage):
 
 def test_failed_savepoint_discards_in_place_changes(storage):
     key = storage.repository(Report).add(Report(data={"items": [1]})).id
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         report = uow.repository(Report).get(key)
         with suppress(Undo), uow.savepoint():
             report.data["items"].append(2)
@@ -88,9 +88,9 @@ def test_failed_savepoint_discards_in_place_changes(storage):
 
 def test_version_of_an_application_model_can_be_increased_but_not_set_back(storage):
     key = storage.repository(Form).add(Form()).id
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         uow.repository(Form).get(key).version += 1
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         form = uow.repository(Form).get(key)
         form.version, form.text = 1, "outdated"
         with pytest.raises(ConflictError):

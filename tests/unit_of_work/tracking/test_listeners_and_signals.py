@@ -110,7 +110,7 @@ def test_transaction_fails_if_its_tenant_cannot_be_selected_again(storage, liste
         raise error("no tenant")
 
     listen(Session, "after_begin", lambda *_: None)
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         with suppress(Undo), uow.savepoint():
             uow.state.put("key", b"")
             uow.repository(Site).get(1)
@@ -122,14 +122,14 @@ def test_transaction_fails_if_its_tenant_cannot_be_selected_again(storage, liste
 
 @pytest.mark.parametrize("name", ["before_flush", "after_flush", "before_commit"])
 def test_commit_raises_the_exception_of_a_session_listener(storage, listen, name):
-    with pytest.raises(Undo), storage.begin(track_changes=True) as uow:
+    with pytest.raises(Undo), storage.begin() as uow:
         uow.repository(Site).get(1).name = "changed"
         listen(Session, name, fail)
     assert storage.repository(Site).get(1).name == ""
 
 
 def test_commit_wraps_the_exception_of_a_statement_listener(storage):
-    with pytest.raises(MeshStorageError), storage.begin(track_changes=True) as uow:
+    with pytest.raises(MeshStorageError), storage.begin() as uow:
         uow.repository(Site).get(1).name = "changed"
         connection = uow.session.connection()
         sa.event.listen(getattr(connection, "sync_connection", connection), "before_cursor_execute", fail, once=True)
@@ -139,7 +139,7 @@ def test_before_commit_sees_an_in_place_change(storage, listen):
     report = storage.repository(Report).add(Report())
     seen = []
     listen(Session, "before_commit", lambda session: seen.extend(session.dirty))
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         report = uow.repository(Report).get(report.id)
         report.data["read"] = True
     assert seen == [report]
@@ -161,7 +161,7 @@ CALLS = {
     "run": lambda storage: storage.run(lambda uow: uow.repository(Site).delete(1)),
     "direct": lambda storage: storage.repository(Site).delete(1),
     "flush": lambda storage: storage.run(lambda uow: uow.session.add(Site(id=9))),
-    "tracked": lambda storage: storage.run(lambda uow: uow.repository(Site).add(Site(id=9)), track_changes=True),
+    "tracked": lambda storage: storage.run(lambda uow: uow.repository(Site).add(Site(id=9))),
 }
 
 

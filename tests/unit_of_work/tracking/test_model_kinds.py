@@ -66,7 +66,7 @@ def test_object_that_was_read_through_its_base_class_can_be_pickled(storage, dev
 @pytest.mark.usefixtures("devices")
 @pytest.mark.parametrize("call", ["delete", "delete_many"])
 def test_delete_after_a_commit_follows_no_cascade_by_default(storage, call):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         camera = uow.repository(Camera).add(Camera(id=1, pixels=8, lenses=[Lens()]))
         uow.commit()
         getattr(uow.repository(Camera), call)(camera if call == "delete" else Camera.pixels == 8)
@@ -76,7 +76,7 @@ def test_delete_after_a_commit_follows_no_cascade_by_default(storage, call):
 @pytest.mark.usefixtures("devices")
 def test_cascading_delete_checks_no_version_of_a_child(storage, raw):
     storage.repository(Camera).add(Camera(id=1, pixels=8, lenses=[Lens()]))
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         camera = uow.repository(Camera).get(1, load=[Camera.lenses])
         raw.execute("UPDATE lenses SET version = version + 1")
         uow.repository(Camera).delete(camera, cascade=True)
@@ -85,7 +85,7 @@ def test_cascading_delete_checks_no_version_of_a_child(storage, raw):
 
 def test_flush_skips_flat_mutable_values_but_stores_nested_changes(storage, devices, monkeypatch):
     devices.add_many(Device(id=key, options={"flat": 1}) for key in range(20))
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         first, second, *_ = uow.repository(Device).list()
         with monkeypatch.context() as patch:
             patch.setattr(session_tracker, "differs", lambda *_: pytest.fail("a flat value was compared"))

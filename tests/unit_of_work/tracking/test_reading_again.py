@@ -27,7 +27,7 @@ FILTERS = {
 
 @pytest.mark.parametrize("load", FILTERS.values(), ids=FILTERS)
 def test_filter_applies_to_a_collection_that_is_already_loaded(storage, raw, load):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         assert uow.repository(Rack).get(1, load=load) is rack
         rack.units.clear()
@@ -37,14 +37,14 @@ def test_filter_applies_to_a_collection_that_is_already_loaded(storage, raw, loa
 @pytest.mark.parametrize("filtered", FILTERS.values(), ids=FILTERS)
 @pytest.mark.parametrize("whole", [Rack.units, selectinload(Rack.units)], ids=["attribute", "option"])
 def test_read_without_a_filter_completes_a_filtered_collection(storage, filtered, whole):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=filtered)
         assert list_ids(rack.units) == [2]
         assert list_ids(uow.repository(Rack).get(1, load=[whole]).units) == [1, 2]
 
 
 def test_repeated_read_keeps_the_collection_that_the_caller_holds(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         units = rack.units
         units.append(Unit(id=9, rack_id=1))
@@ -54,7 +54,7 @@ def test_repeated_read_keeps_the_collection_that_the_caller_holds(storage):
 
 @pytest.mark.parametrize("is_locked", [False, True], ids=["commit", "lock"])
 def test_related_objects_are_read_again(storage, raw, is_locked):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         racks = uow.repository(Rack)
         rack = racks.get(1, load=[Rack.units])
         first = rack.units[0]
@@ -75,25 +75,25 @@ ADDITIONS = {
 
 @pytest.mark.parametrize("add", ADDITIONS.values(), ids=ADDITIONS)
 def test_collection_does_not_hide_a_row_that_a_foreign_key_has_added(storage, add):
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         rack = uow.repository(Rack).get(3, load=[Rack.units])
         add(uow.repository(Unit))
         assert len(uow.repository(Rack).get(3, load=[Rack.units]).units) == 2
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(3, load=[Rack.units])
         add(uow.repository(Unit))
     assert "units" in sa.inspect(rack).unloaded
 
 
 def test_collection_stays_readable_without_its_deleted_member(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         uow.repository(Unit).delete(rack.units[0])
     assert list_ids(rack.units) == [2]
 
 
 def test_value_from_before_the_last_commit_can_be_assigned_again(storage, raw):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         site = uow.repository(Site).get(1)
         uow.commit()
         raw.execute("UPDATE sites SET name = 'theirs'")
@@ -102,7 +102,7 @@ def test_value_from_before_the_last_commit_can_be_assigned_again(storage, raw):
 
 
 def test_read_after_a_commit_reloads_the_loaded_relationships(storage, raw):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units, Rack.site])
         uow.commit()
         raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1; UPDATE racks SET site_id = 2 WHERE id = 1")
@@ -111,7 +111,7 @@ def test_read_after_a_commit_reloads_the_loaded_relationships(storage, raw):
 
 
 def test_cascade_spares_a_grandchild_that_was_moved_after_a_commit(storage, raw):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
         uow.commit()
         raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
@@ -120,7 +120,7 @@ def test_cascade_spares_a_grandchild_that_was_moved_after_a_commit(storage, raw)
 
 
 def test_relationships_stay_loaded_after_a_failed_savepoint(storage, node):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id, load=[Node.mesh])
         with suppress(Undo), uow.savepoint():
             tracked.port = 1
@@ -130,7 +130,7 @@ def test_relationships_stay_loaded_after_a_failed_savepoint(storage, node):
 
 @pytest.mark.parametrize("load", [Rack.units, selectinload(Rack.units)], ids=["attribute", "option"])
 def test_load_brings_the_rows_of_another_client_into_the_held_collection(storage, raw, load):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[load, Rack.tags])
         units = rack.units
         raw.execute("INSERT INTO units VALUES (8, '', 1)")
@@ -141,7 +141,7 @@ def test_load_brings_the_rows_of_another_client_into_the_held_collection(storage
 
 
 def test_load_reaches_a_known_object_below_a_new_one(storage, raw):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         raw.execute("DELETE FROM units WHERE id = 1")
         uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
@@ -149,7 +149,7 @@ def test_load_reaches_a_known_object_below_a_new_one(storage, raw):
 
 
 def test_loop_over_a_collection_may_delete_its_members_and_read_it_again(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         for unit in rack.units:
             uow.repository(Unit).delete(unit)
@@ -158,7 +158,7 @@ def test_loop_over_a_collection_may_delete_its_members_and_read_it_again(storage
 
 
 def test_collection_stays_readable_if_other_rows_were_moved(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         uow.repository(Unit).update_many(Unit.id == 3, values={"rack_id": Unit.rack_id + 1})
     assert list_ids(rack.units) == [1, 2]
@@ -172,7 +172,7 @@ def test_put_many_unloads_only_the_partial_collection(storage):
 
 
 def test_loop_over_a_collection_may_delete_its_links_with_sql(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(3, load=[Rack.tags])
         for tag in rack.tags:
             uow.session.execute(sa.text(f"DELETE FROM rack_tags WHERE tag_id = {tag.id}"))
@@ -181,7 +181,7 @@ def test_loop_over_a_collection_may_delete_its_links_with_sql(storage):
 
 
 def test_commit_keeps_a_member_that_another_client_has_moved_in(storage, raw):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         unit = uow.repository(Unit).get(1)
         raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
         rack = uow.repository(Rack).get(3, load=[Rack.units])
@@ -193,7 +193,7 @@ def test_commit_keeps_a_member_that_another_client_has_moved_in(storage, raw):
 def test_cascade_after_a_commit_spares_a_member_that_another_client_has_moved(storage, raw, call):
     if call == "delete_all" and not hasattr(sa.orm.Session, call):
         pytest.skip("needs SQLAlchemy 2.1")
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
         uow.commit()
         raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
@@ -206,7 +206,7 @@ def test_cascade_after_a_commit_spares_a_member_that_another_client_has_moved(st
 
 @pytest.mark.parametrize("load", [[], [Site.racks]])
 def test_read_after_a_commit_refreshes_grandchildren(storage, raw, load):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
         uow.commit()
         raw.execute("UPDATE units SET name = 'theirs'")
@@ -216,7 +216,7 @@ def test_read_after_a_commit_refreshes_grandchildren(storage, raw, load):
 
 
 def test_collection_forgets_what_it_has_loaded_in_a_failed_savepoint(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         with suppress(Undo), uow.savepoint():
             uow.repository(Unit).update_many(Unit.id == 3, values={"rack_id": 1})
@@ -227,7 +227,7 @@ def test_collection_forgets_what_it_has_loaded_in_a_failed_savepoint(storage):
 
 
 def test_session_delete_after_a_commit_spares_a_member_that_the_caller_has_moved(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
         uow.commit()
         rack.units[0].rack_id = 3
@@ -237,7 +237,7 @@ def test_session_delete_after_a_commit_spares_a_member_that_the_caller_has_moved
 
 @pytest.mark.parametrize("mover", ["another client", "update_many"])
 def test_added_member_that_was_moved_in_the_database_can_be_removed(storage, raw, mover):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         first, second = uow.repository(Rack).list(load=[Rack.units], limit=2)
         first.units.append(unit := Unit(id=9))
         if mover == "update_many":
@@ -254,7 +254,7 @@ def test_added_member_that_was_moved_in_the_database_can_be_removed(storage, raw
 @pytest.mark.parametrize("matches_all", [False, True])
 def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, load, matches_all):
     raw.execute("DELETE FROM units WHERE id = 1 AND %s", [matches_all])
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=load)
         selected = rack.units
         uow.repository(Rack).get(1, load=[Rack.units])
@@ -265,7 +265,7 @@ def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, lo
 
 @pytest.mark.parametrize("commits", [False, True])
 def test_changes_of_a_filtered_list_are_stored_after_an_unfiltered_read(storage, commits):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
         selected = rack.units
         uow.repository(Rack).get(1, load=[Rack.units])
@@ -277,7 +277,7 @@ def test_changes_of_a_filtered_list_are_stored_after_an_unfiltered_read(storage,
 
 
 def test_commit_frees_a_filtered_list_that_the_caller_has_dropped(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
         selected = weakref.ref(rack.units)
         uow.repository(Rack).get(1, load=[Rack.units])

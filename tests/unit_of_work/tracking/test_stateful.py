@@ -425,7 +425,7 @@ class SessionHabits(Habits):
         for connection, log in zip((ours, theirs), logs, strict=True):
             connection.execute("DELETE FROM reports; INSERT INTO reports VALUES (1, '', '', '{}', '{}')")
             log.events.clear()
-        super().__init__(storage, logs[1].sessions, ours, theirs, track_changes=True)
+        super().__init__(storage, logs[1].sessions, ours, theirs)
 
     def read(self):
         for side in self.sides:

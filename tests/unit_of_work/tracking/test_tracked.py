@@ -41,7 +41,7 @@ def list_ids(entities):
 
 
 def test_commit_writes_changes_and_objects_stay_readable(storage, node):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id, load=[Node.mesh])
         tracked.port = 1
         tracked.labels["rack"] = "7"
@@ -70,7 +70,7 @@ READS = {
 
 @pytest.mark.parametrize("read", READS)
 def test_row_has_one_object_and_queries_see_pending_changes(storage, node, read):
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         tracked = uow.session.get(Node, node.id)
         tracked.port = 1
         assert READS[read](uow.nodes, node) is tracked
@@ -79,7 +79,7 @@ def test_row_has_one_object_and_queries_see_pending_changes(storage, node, read)
 
 
 def test_load_applies_to_an_object_that_the_session_already_has(storage, node):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id)
         uow.nodes.get(node.id, load=Node.mesh)
         site = uow.repository(Site).get(1, load=[Site.racks])
@@ -89,7 +89,7 @@ def test_load_applies_to_an_object_that_the_session_already_has(storage, node):
 
 
 def test_relationships_load_as_configured(url, storage, node):
-    with MeshStorage.open(url, track_changes=True) as tracking, tracking.begin() as uow:
+    with MeshStorage.open(url) as tracking, tracking.begin() as uow:
         site = uow.repository(Site).get(1)
         site.racks[0].units.append(Unit(id=9))
         with pytest.raises(sa.exc.InvalidRequestError, match="raise_on_sql"):
@@ -98,7 +98,7 @@ def test_relationships_load_as_configured(url, storage, node):
 
 
 def test_add_stores_related_library_objects_and_keeps_tracking_them(storage, node):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         spoke = new_node("spoke", mesh=Mesh(name="plant"))
         route = uow.routes.add(Route(source=uow.nodes.get(node.id), target=spoke, latency_ms=0.5))
         assert (route.target_node_id, route.cost) == (spoke.id, 100)
@@ -109,7 +109,7 @@ def test_add_stores_related_library_objects_and_keeps_tracking_them(storage, nod
 
 @pytest.mark.parametrize("method", ["put", "update"])
 def test_written_detached_object_joins_the_session(storage, node, method):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         node.port = 2
         assert getattr(uow.nodes, method)(node) is node
         assert getattr(uow.nodes, method)(node).labels == {"site": "ams"}
@@ -119,7 +119,7 @@ def test_written_detached_object_joins_the_session(storage, node, method):
 
 
 def test_bulk_writes_keep_the_objects_current(storage, node):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id)
         tracked.description = "pending"
         uow.nodes.update_many(Node.description == "pending", values={"port": 5})
@@ -144,7 +144,7 @@ DELETES = {
 
 @pytest.mark.parametrize("delete", DELETES)
 def test_object_is_tracked_again_after_its_deletion_is_rolled_back(storage, node, delete):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id)
         DELETES[delete](uow.nodes, tracked)
         assert uow.nodes.find(node.id) is None
@@ -156,7 +156,7 @@ def test_object_is_tracked_again_after_its_deletion_is_rolled_back(storage, node
 
 
 def test_delete_follows_relationships_only_on_request(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         sites = uow.repository(Site)
         with pytest.raises(MissingReferenceError, match="cascade=True"), uow.savepoint():
             sites.delete(1)
@@ -168,14 +168,14 @@ def test_delete_follows_relationships_only_on_request(storage):
 
 
 def test_rollback_discards_changes_and_leaves_objects_readable(storage, node):
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         tracked = uow.nodes.get(node.id)
         tracked.port = 1
         uow.nodes.count()
         tracked.name = "renamed"
         uow.rollback()
         uow.commit()
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         site = uow.repository(Site).get(1, load=[Site.racks])
         site.racks.pop()
         site.name = "renamed"
@@ -187,7 +187,7 @@ def test_rollback_discards_changes_and_leaves_objects_readable(storage, node):
 
 def test_objects_stay_readable_after_a_failed_commit(storage, node):
     storage.nodes.add(new_node("taken", mesh_id=node.mesh_id))
-    with pytest.raises(AlreadyExistsError), storage.begin(track_changes=True) as uow:
+    with pytest.raises(AlreadyExistsError), storage.begin() as uow:
         site = uow.repository(Site).get(1)
         tracked = uow.nodes.get(node.id)
         tracked.port = 1
@@ -198,7 +198,7 @@ def test_objects_stay_readable_after_a_failed_commit(storage, node):
 
 def test_savepoint_rollback_discards_only_its_own_changes(storage, node):
     storage.nodes.add(new_node("taken", mesh_id=node.mesh_id))
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id)
         tracked.port = 1
         with pytest.raises(AlreadyExistsError), uow.savepoint():
@@ -210,7 +210,7 @@ def test_savepoint_rollback_discards_only_its_own_changes(storage, node):
 
 
 def test_commit_checks_versions_and_run_retries(storage, node, raw):
-    with pytest.raises(ConflictError), storage.begin(track_changes=True) as uow:
+    with pytest.raises(ConflictError), storage.begin() as uow:
         uow.nodes.get(node.id).port = 1
         raw.execute("UPDATE nodes SET port = 10")
     ports = []
@@ -223,7 +223,7 @@ def test_commit_checks_versions_and_run_retries(storage, node, raw):
             raw.execute("UPDATE nodes SET port = port + 10")
         return tracked
 
-    assert storage.run(increment, track_changes=True).port == 31
+    assert storage.run(increment).port == 31
     assert ports == [10, 20, 30]
 
 
@@ -246,7 +246,7 @@ def test_run_writes_objects_from_outside_again(storage, node, raw, fails_in_flus
                 raise SerializationError
             raw.execute("UPDATE nodes SET port = 10")
 
-    storage.run(work, track_changes=True)
+    storage.run(work)
     assert len(attempts) == 2
     assert storage.repository(Rack).get(7).site_id == 7
     assert storage.nodes.get_by_name("spoke").id == spoke.id
@@ -261,7 +261,7 @@ def test_commit_rejects_what_update_rejects(storage, node, name, value):
     setattr(node, name, value)
     with pytest.raises(InvalidInputError) as expected:
         storage.nodes.update(node)
-    with storage.unit_of_work(track_changes=True) as uow:
+    with storage.unit_of_work() as uow:
         tracked = uow.nodes.get(node.id)
         before = getattr(tracked, name)
         setattr(tracked, name, value)
@@ -276,13 +276,13 @@ def test_commit_rejects_what_update_rejects(storage, node, name, value):
 
 def test_none_means_the_default_as_in_update(storage, node):
     storage.nodes.update_many(Node.id == node.id, values={"port": 1})
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         uow.nodes.get(node.id).port = None
     assert storage.nodes.get(node.id).port == 8443
 
 
 def test_rejected_add_leaves_nothing_in_the_session(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         with pytest.raises(InvalidInputError, match=r"Unit\.name"):
             uow.repository(Site).add(Site(id=7, racks=[Rack(id=7, units=[Unit(id=7, name=7)])]))
         uow.repository(Site).add(Site(id=8))
@@ -290,14 +290,14 @@ def test_rejected_add_leaves_nothing_in_the_session(storage):
 
 
 def test_read_only_unit_of_work_refuses_changes(storage, node):
-    with pytest.raises(InvalidInputError, match="read-only"), storage.begin(read_only=True, track_changes=True) as uow:
+    with pytest.raises(InvalidInputError, match="read-only"), storage.begin(read_only=True) as uow:
         uow.nodes.get(node.id).port = 1
 
 
 @pytest.mark.parametrize("reload", ["never", "rollback", "commit", "lock"])
 def test_in_place_changes_and_generated_values_are_stored(storage, reload):
     key = storage.repository(Report).add(Report(data={"n": 1})).id
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         report = uow.repository(Report).get(key)
         if reload in ("rollback", "commit"):
             getattr(uow, reload)()
@@ -310,7 +310,7 @@ def test_in_place_changes_and_generated_values_are_stored(storage, reload):
 
 
 def test_locking_read_and_read_after_commit_see_other_writers(storage, node, raw):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         tracked = uow.nodes.get(node.id, load=[Node.mesh])
         raw.execute("UPDATE nodes SET port = 10")
         assert uow.nodes.get(node.id).port == 8443
@@ -323,7 +323,7 @@ def test_locking_read_and_read_after_commit_see_other_writers(storage, node, raw
 
 
 def test_commit_unloads_only_relationships_that_have_become_untrue(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         racks = uow.repository(Rack).list(load=[Rack.site, Rack.units])
         sites = uow.repository(Site).list(load=[Site.racks])
         racks[0].site_id = 2
@@ -339,7 +339,7 @@ def test_commit_unloads_only_relationships_that_have_become_untrue(storage):
 def test_stream_that_changes_its_objects_keeps_few_of_them(url, storage):
     storage.nodes.add_many(new_node(f"n{number}") for number in range(3000))
     references = []
-    with MeshStorage.open(url) as sync, sync.begin(track_changes=True) as uow:
+    with MeshStorage.open(url) as sync, sync.begin() as uow:
         for tracked in uow.nodes.stream(batch_size=100):
             tracked.labels["seen"] = "yes"
             references.append(weakref.ref(tracked))
@@ -356,7 +356,7 @@ def test_session_without_autoflush_and_listener_that_calls_a_repository(url, sto
         for entity in session.dirty:
             uow.repository(Report).add(Report(title=entity.name))
 
-    with MeshStorage.open(url, session_class=sessions, track_changes=True) as tracking, tracking.begin() as uow:
+    with MeshStorage.open(url, session_class=sessions) as tracking, tracking.begin() as uow:
         tracked = uow.nodes.get(node.id)
         tracked.port = 1
         assert uow.nodes.count(Node.port == 1) == 0
@@ -372,7 +372,7 @@ def test_default_of_open_applies_to_blocks_consumers_and_tasks_but_not_to_direct
         uow.nodes.get(node.id).port += 1
         stop.set()
 
-    with MeshStorage.open(url, track_changes=True) as tracking:
+    with MeshStorage.open(url) as tracking:
         tracking.run(increment)
         tracking.run(increment, track_changes=False)
         assert sa.inspect(tracking.nodes.get(node.id)).detached
@@ -389,7 +389,7 @@ def test_default_of_open_applies_to_blocks_consumers_and_tasks_but_not_to_direct
 
 def test_async_storage_tracks_changes_by_default(url, storage, node):
     async def change():
-        async with AsyncMeshStorage.open(url, track_changes=True) as tracking:
+        async with AsyncMeshStorage.open(url) as tracking:
             with suppress(Undo):
                 async with tracking.begin() as uow:
                     (await uow.nodes.get(node.id)).port = 2
@@ -413,7 +413,7 @@ def test_track_changes_must_be_a_flag(url, storage):
 
 
 def test_between_returns_only_the_routes_that_connect_both_nodes(storage):
-    with storage.begin(track_changes=True) as uow:
+    with storage.begin() as uow:
         hub, left, right = uow.nodes.add_many(map(new_node, ["hub", "left", "right"]))
         route, _ = uow.routes.add_many(
             Route(source_node_id=spoke.id, target_node_id=hub.id, bidirectional=True) for spoke in (left, right)

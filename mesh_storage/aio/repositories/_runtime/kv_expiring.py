@@ -30,6 +30,7 @@ class AsyncExpiringRepository(AsyncVersionedRepository[M]):
             return
         validation.integer("if_version", if_version, 1)
         parameters = {"key": self._statements.check_key.one(key), "expected_version": if_version}
+        self._note_write((key,))
         if not await self._transaction.execute(self._statements.delete_expected, parameters):
             raise await self._conflict(key, if_version)
 

@@ -1,0 +1,147 @@
+"""Save, restore and set the state of an object. SQLAlchemy's public calls for this discard pending changes."""
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from functools import cache
+from typing import Any, NoReturn
+
+from sqlalchemy.orm import InstanceState, Mapper, RelationshipProperty, make_transient
+from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.orm.collections import CollectionAdapter, collection_adapter
+
+from mesh_storage.errors import InvalidInputError
+
+_State = InstanceState[Any]
+_NOTHING: Mapping[Any, Any] = {}
+
+
+def is_query(relationship: RelationshipProperty[Any]) -> bool:
+    """Return whether a collection is never loaded, and holds only its pending changes."""
+    return relationship.lazy in ("dynamic", "write_only")
+
+
+def mark_stored(state: _State, key: Any) -> None:
+    """Make an object outside a session stand for the row with this identity key, which has all its values."""
+    state.key = key
+    state.committed_state.clear()
+    state.modified = False
+
+
+def set_changes(state: _State, key: Any, stored: Mapping[str, Any], originals: Mapping[str, Any]) -> None:
+    """Make an object outside a session stand for a row, of whose `stored` columns only `originals` are changed."""
+    state.key = key
+    for name in state.committed_state.keys() & stored.keys():
+        del state.committed_state[name]
+    state.committed_state.update(originals)
+    state.expired_attributes.difference_update(stored)
+    state.modified = bool(state.committed_state)
+
+
+def undelete(state: _State) -> None:
+    """Revive an object whose deletion was rolled back after it had left its session."""
+    if state.was_deleted:
+        key = state.key
+        make_transient(state.obj())
+        state.key = key
+
+
+class _ReplacedAdapter(CollectionAdapter):
+    __slots__ = ()
+
+    def _warn_invalidated(self) -> NoReturn:
+        field = f"{self.owner_state.class_.__name__}.{self._key}"
+        raise InvalidInputError(f"a read has replaced this collection; change the current {field}", field=field)
+
+
+def retire(collection: Any) -> None:
+    """Reject changes of a collection that its object no longer has. SQLAlchemy would only warn, and lose them."""
+    adapter = collection_adapter(collection)
+    adapter.__class__ = _ReplacedAdapter
+    adapter.invalidated = True
+
+
+class Snapshot:
+    """An object's values and pending changes."""
+
+    __slots__ = (
+        "_expired",
+        "_key",
+        "_members",
+        "_originals",
+        "_parents",
+        "_queued",
+        "fingerprints",
+        "has_joined",
+        "values",
+    )
+
+    def __init__(self, state: _State) -> None:
+        self.has_joined = False
+        """Whether the object has been passed to a write, or has joined the session."""
+        self.fingerprints: Mapping[str, bytes] | None = None
+        self.values = values = state.dict.copy()
+        self._key = state.key
+        self._originals = state.committed_state.copy()
+        self._expired = (*state.expired_attributes,)
+        own = vars(state)  # Reading these two as attributes would create them.
+        self._parents = own["parents"].copy() if "parents" in own else _NOTHING
+        self._queued = self._members = _NOTHING
+        if queued := own.get("_pending_mutations"):
+            self._queued = {name: _copy_queue(queue) for name, queue in queued.items()}
+        for name, is_loadable in _list_collections(state.mapper):
+            if is_loadable and name in values:
+                self._members = {**self._members, name: [*collection_adapter(values[name])]}
+            elif not is_loadable and name in self._originals:
+                self._originals[name] = _copy_queue(self._originals[name])
+
+    def put_back(self, name: str, member: Any) -> None:
+        """Add a member that `pop` has removed before it fired the event."""
+        if name in self._members and not any(member is known for known in self._members[name]):
+            self._members[name].append(member)
+
+    def restore(self, state: _State) -> None:
+        make_transient(state.obj())  # Unlike `expunge`, this does not cascade, and it also revives a deleted object.
+        for live, saved in (
+            (state.dict, self.values),
+            (state.committed_state, self._originals),
+            (state.parents, self._parents),
+            (state._pending_mutations, self._queued),
+        ):
+            live.clear()
+            live.update(saved)
+        state.key = self._key
+        state.modified = bool(self._originals)
+        state.expired = False
+        state.expired_attributes.update(self._expired)
+
+    def restore_members(self, state: _State) -> None:
+        """Call this after restoring all objects, because a dict or a set reads the columns of its members."""
+        attributes = state.dict
+        for name, members in self._members.items():
+            collection = attributes[name]
+            if (adapter := getattr(collection, "_sa_adapter", None)) is None:  # An assignment has replaced it.
+                del attributes[name]
+                set_committed_value(state.obj(), name, members)
+                continue
+            adapter.invalidated = False
+            if isinstance(collection, list):  # The methods of an `OrderingList` would renumber its members.
+                list.__setitem__(collection, slice(None), members)  # pyright: ignore[reportUnknownMemberType]
+            else:
+                adapter.clear_without_event()
+                adapter.append_multiple_without_event(members)
+        state.committed_state.update(self._originals)
+
+
+def _copy_queue(queue: Any) -> Any:
+    copied = copy(queue)
+    copied.added_items = queue.added_items.__class__(queue.added_items)
+    copied.deleted_items = queue.deleted_items.__class__(queue.deleted_items)
+    return copied
+
+
+@cache
+def _list_collections(mapper: Mapper[Any]) -> list[tuple[str, bool]]:
+    return [(link.key, not is_query(link)) for link in mapper.relationships if link.uselist]

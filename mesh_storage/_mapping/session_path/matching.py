@@ -1,0 +1,140 @@
+"""Find the stored rows that a `put` writes, and refuse to overwrite the wrong row or a newer one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from sqlalchemy.orm import MANYTOONE, Session
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import originals_of
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.column_defaults import Names
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.session_path import writing
+from mesh_storage._mapping.session_path.stored_rows import find_stored
+from mesh_storage._mapping.stale_relationships import find_links
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage.errors import AlreadyExistsError, InvalidInputError
+
+Found = tuple[Any, dict[str, Any]]
+"""An object, and the values of its stored row."""
+
+
+def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count: bool) -> tuple[list[Any], list[Found]]:
+    """Return the new objects, in an order that avoids deadlocks, and the others with their rows."""
+    new: list[Any] = []
+    keyed: dict[str, Any] = {}
+    for entity in entities:
+        model = model_of(entity.__class__)
+        preparer = preparer_of(model)
+        has_new_parent = _copy_parent_keys(entity, by)
+        key = preparer.unique_key(vars(entity), by)
+        preparer.check_for_session(entity, key)
+        nulls = [name for name, value in key.items() if value is None]
+        if has_new_parent or (nulls and not {*nulls}.isdisjoint(model.keys)):
+            new.append(entity)
+            continue
+        if nulls and not nulls_count:
+            field = f"{model.name}.{nulls[0]}"
+            raise InvalidInputError(
+                f"{field} is None, which matches no row, so each put would add another; use add, or declare the "
+                "unique key with postgresql_nulls_not_distinct=True",
+                field=field,
+            )
+        vars(entity).update(key)
+        normalized = repr([writing.canonical(model, name, value) for name, value in key.items()])
+        if keyed.setdefault(normalized, entity) is not entity:
+            raise preparer.duplicate_key(by)
+    found = _find_rows(session, [keyed[key] for key in sorted(keyed)], by, lock=False)
+    found = _prefer_own_rows(session, found, by)
+    for entity, row in found:
+        _check_version(entity, row)
+    return new + [entity for entity, row in found if not row], [pair for pair in found if pair[1]]
+
+
+def lock_differing(session: Session, found: list[Found]) -> tuple[list[Found], list[Any]]:
+    """Lock and read again the rows that will be written. Also return the objects whose rows are gone by then."""
+    unchanged: list[Found] = []
+    changed: list[Found] = []
+    for pair in found:
+        (changed if find_differences(*pair) else unchanged).append(pair)
+    keys = model_of(found[0][0].__class__).keys
+    locked = _find_rows(session, [entity for entity, _ in changed], keys, [row for _, row in changed], lock=True)
+    for entity, row in locked:
+        _check_version(entity, row)
+    return unchanged + [pair for pair in locked if pair[1]], [entity for entity, row in locked if not row]
+
+
+def find_differences(entity: Any, row: dict[str, Any]) -> dict[str, Any]:
+    model = model_of(entity.__class__)
+    return writing.find_differences(model, preparer_of(model).replaced_values(entity), row)
+
+
+def _check_version(entity: Any, row: dict[str, Any]) -> None:
+    preparer = preparer_of(model_of(entity.__class__))
+    # If the application assigns the versions, a constructed object has the new one.
+    is_known = instance_state(entity).has_identity or preparer.columns.version in preparer.columns.fixed
+    if row and is_known and (expected := preparer.find_expected_version(entity)) is not None:
+        if find_differences(entity, row):
+            preparer.check_version(expected, row)
+
+
+def _prefer_own_rows(session: Session, found: list[Found], by: Names) -> list[Found]:
+    """Give a stored object whose key `by` was edited its own row, and never give an object the row of another."""
+    doubtful: list[Any] = []
+    for entity, row in found:
+        model = model_of(entity.__class__)
+        own = preparer_of(model).find_key(entity)
+        if {*by} != {*model.keys} and not any(value is None or is_sql(value.__class__) for value in own):
+            is_own = row and model.canonical_key(own) == model.canonical_key([row[name] for name in model.keys])
+            doubtful += [] if is_own else [entity]
+    if not doubtful:
+        return found
+    keys = model_of(doubtful[0].__class__).keys
+    own_rows = {id(entity): row for entity, row in _find_rows(session, doubtful, keys, lock=False) if row}
+    for entity, row in found:
+        if row and id(entity) in own_rows:
+            name = type(entity).__name__
+            raise AlreadyExistsError(
+                f"another {name} has this {' and '.join(by)}, and put would overwrite it; choose another {by[-1]}, or "
+                f"omit the {' and '.join(keys)} to update that {name}"
+            )
+    return [(entity, own_rows.get(id(entity), row) if _is_edited(entity, by) else row) for entity, row in found]
+
+
+def _is_edited(entity: Any, names: Names) -> bool:
+    state = instance_state(entity)
+    return state.has_identity and not originals_of(state).keys().isdisjoint(names)
+
+
+def _copy_parent_keys(entity: Any, by: Names) -> bool:
+    """Set the foreign keys in `by` from the assigned parents, and return whether a parent has no key yet."""
+    state = instance_state(entity)
+    for relationship in state.mapper.relationships:
+        if (
+            relationship.direction is MANYTOONE
+            and relationship.key in originals_of(state)
+            and not relationship.viewonly
+        ):
+            parent = state.dict.get(relationship.key)
+            for link in (link for link in find_links(relationship) if link.own_name in by):
+                if parent is not None or state.has_identity:
+                    setattr(entity, link.own_name, None if parent is None else getattr(parent, link.related_name))
+                    if parent is not None and state.dict[link.own_name] is None:
+                        return True
+    return False
+
+
+def _find_rows(
+    session: Session, entities: list[Any], by: Names, keys: Sequence[dict[str, Any]] = (), *, lock: bool
+) -> list[Found]:
+    """Pair each object with the row that has its values for `by`, or else with an empty dict."""
+    values = [[source.get(name) for name in by] for source in keys or map(vars, entities)]
+    rows: dict[int, Any] = {}
+    for class_ in dict.fromkeys(map(type, entities)):
+        numbers = [number for number, entity in enumerate(entities) if type(entity) is class_]
+        found = find_stored(session, model_of(class_), by, [values[number] for number in numbers], lock=lock)
+        rows.update(zip(numbers, found, strict=True))
+    return [(entity, rows[number] or {}) for number, entity in enumerate(entities)]

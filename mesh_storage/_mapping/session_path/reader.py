@@ -1,0 +1,116 @@
+"""Perform a repository's read with a query of the Session."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Generic
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import forget_polymorphic_options, list_eager_paths
+from mesh_storage._mapping.criteria_cache import Expressions, cached
+from mesh_storage._mapping.fast_path.eager_loading import find_relationship
+from mesh_storage._mapping.keyset import KeysetPosition, Listing
+from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo
+from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_members
+from mesh_storage._mapping.session_path.reading import (
+    fetch_unique,
+    list_entities,
+    load_all_columns,
+    load_whole,
+    sort_collections,
+)
+from mesh_storage._mapping.sql_aliases import internal
+
+_State = orm.InstanceState[Any]
+
+
+@dataclass
+class Reader(Generic[M]):
+    """Performs one read. `session` is the Session of a unit of work, whose class is in a higher layer."""
+
+    session: Any
+    model: ModelInfo[M]
+    load: Sequence[Any] = ()
+    for_update: ForUpdate = False
+
+    def find(self, key: Sequence[Any]) -> M | None:
+        """Query the row. `Session.get` would return a known object without `load`, and even if its row is gone."""
+        statement = cached((self.model, "session", self.for_update), self._select_by_key)
+        parameters = {internal("key", number): value for number, value in enumerate(key)}
+        rows = self._execute(statement.options(*map(load_whole, self.load)) if self.load else statement, parameters)
+        return next(iter(list_entities(rows)), None)
+
+    def select(self, statement: Any) -> list[M]:
+        return list_entities(self._execute(self._with_options(self.model.locked(statement, self.for_update))))
+
+    def select_page(self, listing: Listing[Any], place: KeysetPosition | None, limit: int) -> list[Any]:
+        """Return up to `limit` rows after the sort key `place`. Each has an object, followed by its sort key."""
+        rows: list[Any] = []
+        for statement in listing.entity_ranges(place):
+            if len(rows) < limit:
+                rows += self._execute(self._with_options(statement.limit(limit - len(rows))))
+        return rows
+
+    def select_matching(self, criteria: Sequence[Any], *columns: Any, limit: int | None = None) -> Sequence[Any]:
+        """Return columns or aggregates of the rows that match the criteria."""
+        model = self.model
+        query = sa.select(*columns).select_from(model.model).where(*Expressions(criteria).for_session(model.entities))
+        rows: Sequence[Any] = self.session.execute(query.limit(limit)).all()
+        return rows
+
+    def _select_by_key(self) -> Any:
+        model = self.model
+        conditions = [
+            attribute == sa.bindparam(internal("key", number), type_=attribute.type)
+            for number, attribute in enumerate(model.key_attributes)
+        ]
+        return model.locked(model.entities.where(*conditions), self.for_update).options(*load_all_columns(model))
+
+    def _with_options(self, statement: Any) -> Any:
+        return statement.options(*load_all_columns(self.model), *map(load_whole, self.load))
+
+    def _execute(self, statement: Any, parameters: dict[str, Any] | None = None) -> list[Any]:
+        with self.session.collecting_loaded() as new:
+            rows = fetch_unique(self.session.execute(statement, parameters))
+            entities = list_entities(rows)
+            if self.for_update or self.load:
+                self._refresh({*map(instance_state, entities)}, new)
+        forget_polymorphic_options(new)
+        for entity in entities if self.model.unlisted else ():
+            self.model.hide_unlisted(entity)
+        sort_collections(entities, self.load)
+        return rows
+
+    def _refresh(self, roots: set[_State], new: set[_State]) -> None:
+        """Read the requested relationships and the locked rows again, because a query keeps loaded attributes."""
+        outdated = self.session.outdated
+        reloaded: set[Loaded] = set()
+        requested = self._list_requested(roots)
+        while any(state not in new for state, _ in requested - reloaded):
+            reloaded |= requested
+            query = self.model.entities.where(self.model.has_any_key([state.identity or () for state in roots]))
+            with outdated.reloading(requested):
+                fetch_unique(self.session.execute(self._with_options(query)))
+                # The query does not follow a lazy step of a path, as in `defaultload`.
+                outdated.reload((state, link) for state, link in requested if link.key not in state.dict)
+            requested = self._list_requested(roots)  # It may lead to further objects that the session already had.
+        if self.for_update and (known := (roots | list_members(requested)) - new):
+            self.session.autoflush_with([state.obj() for state in known])
+            outdated.renew_columns(known)
+
+    def _list_requested(self, roots: set[_State]) -> set[Loaded]:
+        """Return the loaded relationships that `load` names, at any depth."""
+        requested: set[Loaded] = set()
+        for item in self.load:
+            named = find_relationship(item)
+            for path in [[named]] if named else list_eager_paths(item):
+                states = roots
+                for step in path:
+                    loaded = [(state, link) for state, link in list_loaded(states) if step in (link, None)]
+                    requested.update(loaded)
+                    states = list_members(loaded)
+        return requested

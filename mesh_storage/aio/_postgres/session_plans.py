@@ -1,0 +1,51 @@
+"""Give the statements that the Session sends for the library's tables the planner settings of `index_plans`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+from mesh_storage._adapters.sqlalchemy.shared_defaults import CopyingContext
+from mesh_storage._postgres.statement import FORCES_PLAN, Plan, Statement
+from mesh_storage.aio._concurrency.primitives import call_back
+from mesh_storage.models.table_names import TABLES
+
+
+@cache
+def _describe(command: str, table: str) -> Statement:
+    return Statement(f"{command} {table}", plan=Plan.FORCED)
+
+
+class AsyncPlanningContext(CopyingContext):
+    """The execution of one statement. After an error, the rollback restores the settings."""
+
+    _restore: Sequence[bytes] = ()
+
+    def pre_exec(self) -> None:
+        super().pre_exec()  # type: ignore[no-untyped-call]
+        connection: Any = self.root_connection.connection.driver_connection
+        table = self.execution_options.get(FORCES_PLAN) or (connection.is_flushing and self._find_flushed_table())
+        if table:
+            command = "INSERT INTO" if self.isinsert else "UPDATE" if self.isupdate else "DELETE FROM"
+            if wrapping := connection.choose_wrapping(_describe(command if self.is_crud else "FROM", table)):
+                apply, self._restore = wrapping.in_transaction
+                call_back(connection.command(b"; ".join(apply)))
+
+    def post_exec(self) -> None:
+        super().post_exec()
+        if self._restore:
+            connection: Any = self.root_connection.connection.driver_connection
+            call_back(connection.command(b"; ".join(self._restore)))
+
+    def _find_flushed_table(self) -> str | None:
+        """Return the library table of a write that may check foreign keys. Other updates only look up their row."""
+        compiled: Any = self.compiled
+        table = compiled.statement.table if self.is_crud else None
+        if table is None or table.name not in TABLES:
+            return None
+        if self.isupdate and not any(
+            (column.foreign_keys or column.primary_key) and column.key in compiled.column_keys for column in table.c
+        ):
+            return None
+        return str(table.name)
