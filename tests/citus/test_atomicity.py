@@ -1,6 +1,8 @@
 """An application table that Citus does not know commits atomically with the queue."""
 
+import threading
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from functools import partial
 
 import pytest
@@ -52,3 +54,25 @@ def test_effects_are_applied_once_while_the_coordinator_is_killed(own_servers, t
         keyed = sql(url, "SELECT key::int, id::int FROM effects WHERE key IS NOT NULL ORDER BY 1, n")
         assert keyed == sorted(keyed)
         assert set(workers.ends) <= ENDS, workers.last_words
+
+
+@pytest.mark.parametrize("key", [None, "ordered"])
+def test_handler_and_holder_outlast_their_leases_at_a_serializable_default(cluster, key):
+    receiver = unique()
+    stop = threading.Event()
+    calls = []
+
+    def handle(uow, delivery):
+        calls.append(delivery)
+        stop.set()
+        uow.state.put(receiver, b"handled")
+        with storage.lease(unique(), b"", ttl=1.2) as lease, storage.begin(lease=lease) as fenced:
+            fenced.routing_table.put(receiver, 1)
+            assert eventually(lambda: datetime.now(UTC) > delivery.leased_until)
+
+    separator = "&" if "?" in cluster.url() else "?"
+    with opened(f"{cluster.url()}{separator}options=-cdefault_transaction_isolation%3Dserializable") as storage:
+        storage.messages.send(message(receiver), key=key)
+        storage.consume(receiver, handle, lease=1.5, stop=stop)
+        assert (len(calls), storage.state.get(receiver).value) == (1, b"handled")
+        assert storage.routing_table.get(receiver).route == 1

@@ -19,7 +19,7 @@ asyncio.new_event_loop().close()  # Python 3.14 chooses the kind of loop by sys.
 del os.register_at_fork, os.fork, select.poll
 sys.modules["fcntl"] = sys.modules["pwd"] = None
 sys.platform = "win32"
-os.environ["PGTZ"] = "Asia/Tokyo"
+os.environ["PGDATESTYLE"] = "German"
 
 import mesh_storage.backup, mesh_storage.cli.commands, mesh_storage.topology
 from mesh_storage import ConfigurationError, MeshStorage
@@ -31,7 +31,7 @@ async def put():
 
 asyncio.run(put())
 with MeshStorage.open(sys.argv[1]) as storage, storage.begin() as uow:
-    print(uow.state.get("k").value, uow.session.scalar(sqlalchemy.text("SHOW timezone")))
+    print(uow.state.get("k").value, uow.session.scalar(sqlalchemy.text("SHOW datestyle"))[:3])
 try:
     MeshStorage.open("memory:")
 except ConfigurationError as error:
@@ -50,5 +50,5 @@ def test_only_the_platforms_module_branches_on_the_platform():
 @needs_posix("it imitates Windows, where the other tests of this directory apply")
 def test_client_works_without_posix_functions(mesh_storage_url):
     result, error = python(WITHOUT_POSIX, mesh_storage_url).splitlines()
-    assert result == "b'1' UTC"
+    assert result == "b'1' ISO"
     assert "does not run on Windows" in error

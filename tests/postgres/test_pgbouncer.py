@@ -146,11 +146,11 @@ def test_settings_are_applied_per_transaction_and_do_not_leak_through_pgbouncer(
         assert clean == ("0", "0", "0", "Asia/Tokyo", "off", "read committed", "on")
         for _ in range(3):
             with usual.begin() as uow:
-                assert asked(uow, *more) == ["30s", "10s", "1min", "UTC", "off", "read committed", "on"]
+                assert asked(uow, *more) == ["30s", "10s", "1min", "Asia/Tokyo", "off", "read committed", "on"]
             assert leaked() == clean
             with other.begin(read_only=True, isolation="serializable") as uow:
                 assert uow.state.find("k") is None
-                assert asked(uow, *more) == ["7s", "0", "9s", "UTC", "on", "serializable", "on"]
+                assert asked(uow, *more) == ["7s", "0", "9s", "Asia/Tokyo", "on", "serializable", "on"]
             assert leaked() == clean
             with usual.begin(durability="relaxed") as uow:
                 stored = uow.state.put("relaxed", b"")

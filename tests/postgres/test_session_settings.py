@@ -33,7 +33,6 @@ from tests.support.pgbouncer import pgbouncer
 SAID = {
     "DateStyle": "German, YMD",
     "IntervalStyle": "sql_standard",
-    "TimeZone": "Asia/Tokyo",
     "application_name": "preset",
     "array_nulls": "off",
     "client_encoding": "LATIN1",
@@ -53,8 +52,9 @@ ASKED = {
     "session_replication_role": "local",
     "synchronous_commit": "off",
 }
-# The operator controls these: the location of the tables, write access, and a session's resource limits.
+# The operator controls these: the location of the tables, the time zone, write access, and a session's resource limits.
 OPERATORS = {
+    "TimeZone": "Asia/Tokyo",
     "default_transaction_read_only": "off",
     "idle_session_timeout": "1min",
     "restrict_nonsystem_relation_kind": "view, foreign-table",
@@ -133,9 +133,9 @@ def check(storage: MeshStorage) -> None:
     """Exercise the repository contract tests, a SQLAlchemy session and the storage's own methods."""
     for name, test in vars(test_streams_and_batches).items():
         if name.startswith("test_") and [*inspect.signature(test).parameters] == ["uow"]:
-            with storage.unit_of_work() as uow:
+            with storage.unit_of_work(isolation="read committed") as uow:
                 test(uow)
-    with storage.begin(timeout=60) as uow:
+    with storage.begin(timeout=60, isolation="read committed") as uow:
         for kind, value in VALUES.items():
             given = json.dumps(value) if kind == "jsonb" else value
             assert uow.session.execute(text(f"SELECT CAST(:given AS {kind})"), {"given": given}).scalar_one() == value
@@ -145,7 +145,7 @@ def check(storage: MeshStorage) -> None:
         assert (entry.value, entry.expires_at.utcoffset()) == (BYTES, timedelta(0))
         uow.runtime_config.put("k", {"text": TEXT, "floats": FLOATS})
         uow.routing_table.replace_all({"one": 1})
-    with storage.begin() as one, storage.begin() as other:
+    with storage.begin() as one, storage.begin(isolation="read committed") as other:
         assert other.state.find("seen after the commit") is None
         one.state.put("seen after the commit", b"")
         one.commit()

@@ -205,13 +205,13 @@ def test_unknown_pg_service_raises_configuration_error(
 
 
 @pytest.mark.parametrize(("variable", "value"), [("PGTZ", "Asia/Tokyo"), ("PGDATESTYLE", "German")])
-def test_timestamps_are_utc_regardless_of_pgtz_and_pgdatestyle(
+def test_pgtz_applies_and_pgdatestyle_does_not(
     variable: str, value: str, server: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, value)
     for options, style in (("", "ISO, MDY"), ("-c datestyle=German,YMD", "ISO, YMD")):
         monkeypatch.setenv("PGOPTIONS", options)
-        assert shown(url_to(server), "timezone", "datestyle") == ["UTC", style]
+        assert shown(url_to(server), "timezone", "datestyle") == [value if variable == "PGTZ" else "UTC", style]
         with MeshStorage.open(url_to(server)) as storage, storage.begin() as uow:
             assert uow.state.put("k", b"v").created_at.tzname() == "UTC"
             assert uow.session.execute(text("SELECT now()")).scalar_one().tzname() == "UTC"

@@ -41,7 +41,9 @@ class ExpiringEntries(VersionedEntries[M]):
 
     def __init__(self, model: type[M]) -> None:
         created_at = f"CASE WHEN {_HAS_EXPIRED} THEN excluded.created_at ELSE entry.created_at END"
-        super().__init__(model, f", created_at = {created_at}, expires_at = excluded.expires_at", _LIVE)
+        # Assigning the key takes the row lock that conflicts with the FOR KEY SHARE of a lease's `Fence`.
+        replaced = f", key = excluded.key, created_at = {created_at}, expires_at = excluded.expires_at"
+        super().__init__(model, replaced, _LIVE)
         table = self.table.name
         columns = self.columns
         returning = f"RETURNING {self._generated}"

@@ -26,6 +26,8 @@ class HandlerCall:
     Otherwise, the call has one delivery, whose attempt is counted before the handler starts."""
     is_suspect: bool = False
     """Whether the delivery may have crashed a worker. A worker runs only one such call at a time."""
+    has_conflicted: bool = False
+    """Whether the handler is being called again after a conflict."""
     unsettled: dict[LeaseId, Delivery] = field(default_factory=dict[LeaseId, Delivery])
     """The deliveries that the consumer acknowledges when the running handler returns."""
 

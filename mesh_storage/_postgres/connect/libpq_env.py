@@ -17,9 +17,9 @@ from psycopg import pq
 
 from mesh_storage._util import platforms
 
-_SET_BY_LIBRARY = ("PGTZ", "PGDATESTYLE")
-"""Environment variables that would override the time zone and date style that the library relies on."""
-_NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGGEQO", "PGSERVICE")
+_SET_BY_LIBRARY = ("PGDATESTYLE",)
+"""Environment variables that would override the date style that the library relies on."""
+_NOT_OVERRIDABLE = (*_SET_BY_LIBRARY, "PGTZ", "PGGEQO", "PGSERVICE")
 """The variables that libpq applies despite the connection parameters (PostgreSQL manual, "Environment Variables")."""
 # These variables identify the user and locate executables, libraries, time zones, certificates and Kerberos tickets.
 _NEEDED = (

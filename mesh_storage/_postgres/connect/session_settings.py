@@ -4,11 +4,12 @@ PostgreSQL allows defaults for about 200 parameters. tests/postgres/test_session
 one of these groups:
 
 - Parameters that this module sets, in the connection options or, behind a pooler, with each BEGIN.
-- The isolation level and read-only mode, which are set by the BEGIN statement (transaction/options.py).
+- The isolation level and read-only mode, which are set by the BEGIN statement (transaction/options.py). The default
+  level is read when a storage is opened, and applies only to the application's units of work.
 - Parameters that are checked when a storage is opened, because only some of their values are unsafe (`UNSAFE`).
-- Parameters that are left to the operator. `search_path` selects the tables, and `default_transaction_read_only` makes
-  the server reject writes. Timeouts such as `transaction_timeout` and `idle_session_timeout` cause self-explanatory
-  errors.
+- Parameters that are left to the operator. `search_path` selects the tables, `TimeZone` applies to the application's
+  SQL, and `default_transaction_read_only` makes the server reject writes. Timeouts such as `transaction_timeout` and
+  `idle_session_timeout` cause self-explanatory errors.
 - Harmless parameters, which affect only performance, the storage location of new tables, or server logging.
 """
 
@@ -16,10 +17,7 @@ from __future__ import annotations
 
 import re
 
-from mesh_storage._postgres.transaction.options import Isolation
-
 DEFAULTS = {
-    "timezone": "UTC",
     # Warnings must reach the client, because the server uses a warning to report a commit that has not reached a
     # standby.
     "client_min_messages": "notice",
@@ -37,8 +35,10 @@ REQUIRED = {
 
 The parameters fix the format of values, and ensure that an error does not end the session.
 """
-OF_SESSIONS = {"default_transaction_isolation": "read committed", "default_transaction_deferrable": "off"}
+OF_SESSIONS = {"default_transaction_deferrable": "off"}
 """Defaults for statements that run without BEGIN. `PGOPTIONS` may override these defaults."""
+READ_COMMITTED = r" -c default_transaction_isolation=read\ committed"
+"""The last of the connection options. It protects the library's statements that run without BEGIN."""
 OF_TRANSACTIONS = {"client_encoding": "UTF8", "transaction_deferrable": "off"}
 """Parameters that are set in each transaction only when the connection goes through a transaction pooler."""
 UNSAFE = """
@@ -72,7 +72,6 @@ A connection pooler may be configured to drop the options.
 """
 
 _OPTION = re.compile(r"(?:-c\s*|--)([A-Za-z_.-]+)\s*=\s*((?:\\.|\S)*)")
-_WITH_SNAPSHOT: dict[str, Isolation] = {"repeatable read": "repeatable read", "serializable": "serializable"}
 
 
 def as_options(parameters: dict[str, str]) -> str:
@@ -95,20 +94,3 @@ def with_warnings(options: str) -> str:
     """Return the `options` string, adjusted if necessary so that `client_min_messages` does not hide warnings."""
     hide = in_options(options).get("client_min_messages", "").casefold() == "error"
     return f"{options} -c client_min_messages=warning" if hide else options
-
-
-def for_standby(options: str) -> str:
-    """Return the `options` string to use for a standby.
-
-    A standby rejects the isolation level 'serializable', so that level is replaced with 'repeatable read'.
-    """
-    refused = isolation(options) == "serializable"
-    return f"{options} {as_options({'default_transaction_isolation': 'repeatable read'})}" if refused else options
-
-
-def isolation(options: str) -> Isolation | None:
-    """Return the isolation level that an `options` string sets.
-
-    Returns None unless the level is 'repeatable read' or 'serializable'.
-    """
-    return _WITH_SNAPSHOT.get(in_options(options).get("default_transaction_isolation", "").casefold())

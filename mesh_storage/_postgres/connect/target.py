@@ -9,6 +9,7 @@ from mesh_storage.settings import Settings
 
 if TYPE_CHECKING:  # At run time, the bundled server's module is imported only when it is needed.
     from mesh_storage._postgres.embedded.server import EmbeddedServer
+    from mesh_storage._postgres.transaction.options import Isolation
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,8 @@ class Server:
     """Whether this stands for a bundled server that has not been started yet."""
     is_distributed: bool = False
     """Whether the schema check found a database that is distributed with Citus."""
+    isolation: Isolation | None = None
+    """The default isolation level that the schema check found, if it is 'repeatable read' or 'serializable'."""
     hides_xmin: bool = False
     """Whether the schema check found that the role cannot read the system column `xmin` of the change log."""
 

@@ -51,6 +51,7 @@ _PARAMETERS = [
     "unix_socket_permissions=0700",
     "max_connections=200",
     "log_min_messages=fatal",
+    "timezone=UTC",  # initdb would choose the zone of the process that happened to create the directory.
     # Keep dynamic shared memory in the data directory, because /dev/shm may be small, and systemd deletes a user's
     # files there at the last logout (PostgreSQL manual, "systemd RemoveIPC").
     "dynamic_shared_memory_type=mmap",

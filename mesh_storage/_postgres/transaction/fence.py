@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import NamedTuple
 
 from psycopg.sql import Literal
@@ -15,6 +16,8 @@ class Fence(NamedTuple):
 
     name: str
     token: int
+    confirmed_until: datetime | None = None
+    """The expiry time that another connection has just read, for a transaction whose snapshot may predate a renewal."""
 
     @property
     def check(self) -> bytes:
@@ -22,15 +25,19 @@ class Fence(NamedTuple):
 
         The statement is sent together with the COMMIT, which the server skips after an error. The statement divides by
         zero because plain SQL has no other simple way to raise an error.
+
+        With a snapshot, FOR SHARE would fail after a renewal, whereas FOR KEY SHARE fails only after a takeover or a
+        release. A sequential scan would make unrelated serializable transactions conflict.
         """
-        return b"""
-            WITH held AS MATERIALIZED (
-                SELECT FROM mesh_state
-                WHERE key = %b AND version = %d AND (expires_at IS NULL OR expires_at > clock_timestamp())
-                FOR SHARE
-            )
+        check = b"""
+            WITH held AS MATERIALIZED (SELECT FROM mesh_state WHERE key = %b AND version = %d AND %b)
             SELECT 1 / count(*) FROM held
-        """ % (Literal(self.name).as_bytes(None), self.token)
+        """
+        is_held = b"(expires_at IS NULL OR expires_at > clock_timestamp()) FOR SHARE"
+        if self.confirmed_until is not None:
+            check = b"SELECT set_config('enable_seqscan', 'off', true);" + check
+            is_held = b"clock_timestamp() < '%b' FOR KEY SHARE" % self.confirmed_until.isoformat().encode()
+        return check % (Literal(self.name).as_bytes(None), self.token, is_held)
 
     def conflict(self, present: StateEntry | None) -> ConflictError | None:
         """Return the error for a lost lease, or None if the lease is still held.

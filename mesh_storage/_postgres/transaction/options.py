@@ -42,6 +42,8 @@ class TransactionOptions(NamedTuple):
 
     Such a transaction opens an extra connection instead of waiting for a pooled connection.
     """
+    has_default_isolation: bool = False
+    """Whether `isolation` is the server's default, and not the caller's choice."""
 
     def check(self) -> None:
         if not isinstance(self.read_only, bool):
@@ -64,10 +66,15 @@ class TransactionOptions(NamedTuple):
         if not given:
             return self
         level = given.get("isolation_level", "").lower().replace("_", " ")
+        is_chosen = self.isolation is not None and not self.has_default_isolation
         return self._replace(
-            isolation=self.isolation or (level if level in _ISOLATIONS else None),
+            isolation=self.isolation if is_chosen or level not in _ISOLATIONS else level,
             read_only=self.read_only or bool(given.get("postgresql_readonly")),
         )
+
+    def with_default(self, level: Isolation, *, on_replica: bool) -> TransactionOptions:
+        """Apply the server's default isolation level. A standby offers at most 'repeatable read'."""
+        return self._replace(isolation="repeatable read" if on_replica else level, has_default_isolation=True)
 
     def after(self, seconds: float) -> TransactionOptions:
         """Return the options with the part of the timeout that remains after this time.

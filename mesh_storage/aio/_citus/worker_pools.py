@@ -40,8 +40,6 @@ _MIN_REFRESH_INTERVAL_S = 0.25
 """Keeps a worker that rejects every batch from multiplying the coordinator's load."""
 _PROBING = TransactionOptions(read_only=True, timeout=5.0)
 _PARAMETERS = {
-    # The guard needs a snapshot from after its lock.
-    "default_transaction_isolation": "read committed",
     # A batch that meets a lock goes to the coordinator, which isolates the blocked calls.
     "lock_timeout": "100",
     # Each shard has its own statements, so they are planned only once, and as if the shard were large.

@@ -23,6 +23,7 @@ from mesh_storage._postgres.notifier import Notifier
 from mesh_storage._postgres.observer_protocols import PoolObserver
 from mesh_storage._postgres.offline_engine import OfflineEngine
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, classify_error, failed_before
+from mesh_storage._postgres.transaction.fence import Fence
 from mesh_storage._postgres.transaction.options import TransactionOptions, build_begin
 from mesh_storage._postgres.transaction.states import AUTOCOMMIT, PIPELINED, WITH_CHECKOUT, WITH_EVENTS, BeginMode
 from mesh_storage.aio._citus.worker_monitor import AsyncWorkerMonitor
@@ -122,6 +123,13 @@ class AsyncCheckout(Generic[TransactionT]):
         """Use autocommit mode, unless a listener or a pooler needs the BEGIN."""
         if self.begin_mode is PIPELINED and self.pool.pooler is None:
             self.begin_mode = AUTOCOMMIT
+
+    def omit_snapshot(self) -> None:
+        """Use READ COMMITTED, because only the library's own statements will run."""
+        self.options = self.options._replace(isolation=None)
+
+    def confirm_fence(self, fence: Fence) -> None:
+        self.options = self.options._replace(fence=fence)
 
     def require_no_snapshot(self) -> None:
         """Raise `InvalidInputError` if the transaction may have taken its snapshot already.

@@ -16,14 +16,15 @@ _IDLE = "idle_in_transaction_session_timeout"
 # This statement locks the lease's row, which stops other processes from taking over the lease. A stalled transaction
 # must not hold that lock indefinitely. The statement therefore limits the transaction's idle time to the lease's
 # remaining TTL.
-_CHECK = Statement(
+LOCK_HELD = Statement(
     f"""
     WITH held AS MATERIALIZED (
         SELECT expires_at FROM mesh_state
         WHERE key = :key AND version = :version AND (expires_at IS NULL OR expires_at > clock_timestamp())
         FOR SHARE
     )
-    SELECT CASE WHEN expires_at IS NOT NULL THEN set_config('{_IDLE}', ceil(greatest(1, 1000 * extract(epoch FROM
+    SELECT expires_at,
+    CASE WHEN expires_at IS NOT NULL THEN set_config('{_IDLE}', ceil(greatest(1, 1000 * extract(epoch FROM
         least(expires_at - clock_timestamp(), nullif(current_setting('{_IDLE}')::interval, '0'))
     )))::text, true) END
     FROM held
@@ -76,7 +77,7 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
         """
         validation.integer("version", version, 1)
         parameters = {"key": self._statements.check_key.one(key), "version": version}
-        if await self._transaction.fetch_one(_CHECK, parameters) is None:
+        if await self._transaction.fetch_one(LOCK_HELD, parameters) is None:
             conflict = await self._conflict(key, version)
             present = await self.find(key)
             conflict.holder = None if present is None else present.value

@@ -18,7 +18,6 @@ from mesh_storage import (
     MeshStorage,
     MeshStorageError,
     Node,
-    SerializationError,
     UnitOfWork,
 )
 from tests.support import both_apis, reusable_database
@@ -151,23 +150,19 @@ def test_fenced_transaction_can_outlast_ttl_while_lease_is_renewed(storage: Mesh
     assert there(raw) == 1
 
 
-@pytest.mark.one_server
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-def test_lease_renewal_causes_serialization_error_in_fenced_snapshot_transaction(
+def test_lease_renewal_does_not_fail_fenced_snapshot_transaction(
     storage: MeshStorage, raw: Raw, isolation: Any
 ) -> None:
-    with storage.lease("leader", b"a", ttl=HOUR) as lease:
-        with pytest.raises(SerializationError) as error, storage.begin(lease=lease, isolation=isolation) as uow:
-            work(uow)
-            raw.execute("UPDATE mesh_state SET expires_at = expires_at + interval '1 s'")
-        assert error.value.retryable
-        assert there(raw) == 0
-        storage.run(work, lease=lease, isolation=isolation)
+    with storage.lease("leader", b"a", ttl=HOUR) as lease, storage.begin(lease=lease, isolation=isolation) as uow:
+        work(uow)
+        raw.execute("UPDATE mesh_state SET expires_at = expires_at + interval '1 s'")
     assert there(raw) == 1
 
 
+@pytest.mark.parametrize("isolation", [None, "repeatable read"])
 def test_lease_takeover_waits_for_fenced_commit_in_progress(
-    storage: MeshStorage, mesh_storage_url: str, raw: Raw
+    storage: MeshStorage, mesh_storage_url: str, raw: Raw, isolation: Any
 ) -> None:
     at_commit(raw, "mesh_routing_table", "PERFORM pg_advisory_xact_lock(7)")  # This trigger runs after the lease check.
     waiting = "SELECT FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()"
@@ -178,7 +173,7 @@ def test_lease_takeover_waits_for_fenced_commit_in_progress(
         psycopg.connect(mesh_storage_url) as usurper,
     ):
         gate.execute("SELECT pg_advisory_xact_lock(7)")
-        committing = threads.submit(by_begin, storage, lease, lambda: None)
+        committing = threads.submit(storage.run, work, lease=lease, isolation=isolation, attempts=1)
         assert eventually(lambda: raw.execute(waiting).rowcount >= 1)
         taking = threads.submit(put, usurper, "leader", b"b")
         assert eventually(lambda: raw.execute(waiting).rowcount >= 2)

@@ -21,6 +21,7 @@ _MIN_BACKOFF_S = 1
 _MAX_BACKOFF_S = 300
 """The initial and the maximum retry backoff, in seconds."""
 IS_HELD = as_filter(f"d.state = 'leased' AND d.available_at > {CLOCK_TIMESTAMP}")
+IS_LEASED = as_filter("d.state = 'leased'")
 # A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
 # delivery with the same key. The new due time is computed in a SELECT, as Citus requires.
 _DELAY = f"""
@@ -28,6 +29,16 @@ _DELAY = f"""
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
 """
 _EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {CLOCK_TIMESTAMP} + :lease"
+
+
+def ignore_expiry(settling: Statement) -> Statement:
+    """Return the variant of a statement that accepts an expired lease, unless another claim has replaced its token."""
+    return _replace_is_held(settling) if IS_HELD.encode() in settling.sql else settling
+
+
+@cache
+def _replace_is_held(settling: Statement) -> Statement:
+    return settling.replace(IS_HELD, IS_LEASED)
 
 
 def unnest_rows(alias: str, *names: str) -> str:

@@ -14,7 +14,7 @@ from mesh_storage._features.messaging.sql import ack as ack_sql
 from mesh_storage._features.messaging.sql import batches as batches_sql
 from mesh_storage._features.messaging.sql import claim as claim_sql
 from mesh_storage._features.messaging.sql import settle as settle_sql
-from mesh_storage._features.messaging.types import Delivery, get_message_id
+from mesh_storage._features.messaging.types import Delivery, by_receiver, get_message_id
 from mesh_storage._postgres.types.timestamps import MAX_TIME
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import is_single_server, load_shard_map
@@ -111,6 +111,12 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         """Extend the leases that are still held, skipping rows that a handler has locked by settling the delivery."""
         for group in await self._group_for_statement(deliveries):
             await self._on_leases(settle_sql.extend_unlocked, group, lease=lease)
+
+    async def revive(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
+        """Extend the leases that a handler's lock has kept from being extended, unless they have been claimed since."""
+        for group in by_receiver(deliveries).values():
+            statement = settle_sql.ignore_expiry(settle_sql.extend_unlocked(many_receivers=False))
+            await self._transaction.execute(statement, {**settle_sql.leases(group), "lease": lease})
 
     async def next_due(self, receivers: Sequence[str]) -> tuple[bool, datetime | None]:
         """Return whether a delivery may be due and, if not, the earliest time at which one can become due.
