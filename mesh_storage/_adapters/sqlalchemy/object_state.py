@@ -42,7 +42,7 @@ def set_changes(state: _State, key: Any, stored: Mapping[str, Any], originals: M
 
 def undelete(state: _State) -> None:
     """Revive an object whose deletion was rolled back after it had left its session."""
-    if state.was_deleted:
+    if state.was_deleted and state.obj() is not None:
         key = state.key
         make_transient(state.obj())
         state.key = key
