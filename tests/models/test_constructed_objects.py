@@ -51,14 +51,13 @@ def events(caplog):
     return [record.event for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("tracks", [False, True])
 @pytest.mark.parametrize("method", ["add", "put", "update"])
-def test_retry_of_edited_new_node(storage, caplog, method, tracks):
+def test_retry_of_edited_new_node(storage, caplog, method):
     node = build(Node) if method == "add" else Node(**columns(storage.nodes.add(build(Node))))
     node.port = 1
     node.labels["site"] = "ams"
     for end in ("rollback", "commit"):
-        with storage.unit_of_work(track_changes=tracks) as uow:
+        with storage.unit_of_work() as uow:
             getattr(uow.nodes, method)(node)
             getattr(uow, end)()
     read = storage.nodes.get(NODE)
@@ -90,20 +89,14 @@ def test_put_of_edited_new_node_keeps_other_columns(storage):
     assert (read.port, read.labels, read.description) == (22, {"site": "ams"}, "edited")
 
 
-def test_update_of_inspected_new_node_warns_of_reset(storage, caplog):
-    storage.nodes.add(build(Node, port=22))
-    inspect(node := build(Node))
-    storage.nodes.update(node)
-    assert (storage.nodes.get(NODE).port, events(caplog)) == (8443, ["reset_columns"])
-
-
-def test_rolled_back_node_is_not_an_unsaved_change(storage, caplog):
+def test_edit_of_a_rolled_back_node_does_not_store_it(storage, caplog):
     with storage.begin() as uow:
         with contextlib.suppress(KeyError), uow.savepoint():
             node = uow.nodes.add(build(Node))
             raise KeyError
         node.port = 1
     assert inspect(node).transient
+    assert storage.nodes.find(NODE) is None
     assert events(caplog) == []
 
 
@@ -129,13 +122,12 @@ def test_node_can_be_updated_after_bulk_save_objects(storage):
     assert storage.nodes.get(NODE).port == 22
 
 
-@pytest.mark.parametrize("tracks", [False, True])
 @pytest.mark.parametrize("adder", ["nodes", "session"])
-def test_retried_add_replaces_a_deleted_node(storage, tracks, adder):
+def test_retried_add_replaces_a_deleted_node(storage, adder):
     storage.nodes.add(build(Node))
     node = build(Node, public_key="new")
     for end in ("rollback", "commit"):
-        with storage.unit_of_work(track_changes=tracks) as uow:
+        with storage.unit_of_work() as uow:
             uow.session.delete(uow.session.get(Node, NODE))
             getattr(uow, adder).add(node)
             uow.session.flush()
@@ -181,9 +173,9 @@ def test_message_with_instant_defaults_gets_the_time_of_the_database(storage):
 
 
 UNFINISHED_MODELS = """
-from sqlalchemy import ForeignKey, Integer, event
-from sqlalchemy.orm import Mapper, mapped_column, relationship
-from mesh_storage import Node
+from sqlalchemy import ForeignKey, Integer
+from sqlalchemy.orm import mapped_column, relationship
+from mesh_storage import Message
 from mesh_storage.models import Base
 
 class Rack(Base):  # racks.py
@@ -191,9 +183,7 @@ class Rack(Base):  # racks.py
     id = mapped_column(Integer, primary_key=True)
     slots = relationship("Slot")
 
-GATEWAY = Node(name="gw", ip_address="10.0.0.1")  # A constant of a module that is imported in between.
-event.listen(Mapper, "init", lambda *_: None)
-SPARE = Node(name="spare", ip_address="10.0.0.2")
+PING = Message(id="ping", content=b"")  # A constant of a module that is imported in between.
 
 class Slot(Base):  # slots.py
     __tablename__ = "slots"
@@ -204,7 +194,7 @@ print(len(Rack(slots=[Slot()]).slots))
 """
 
 
-def test_object_is_constructed_before_all_models_are_imported():
+def test_runtime_entry_is_constructed_before_all_models_are_imported():
     assert python(UNFINISHED_MODELS) == "1"
 
 

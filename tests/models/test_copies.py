@@ -15,16 +15,15 @@ def source(mesh_storage_databases):
         yield opened
 
 
-@pytest.mark.parametrize("tracks", [False, True])
-def test_copy_in_another_database_has_an_equal_row(source, storage, raw, tracks):
+def test_copy_in_another_database_has_an_equal_row(source, storage, raw):
     raw.execute(PARENTS)
     for model in MODELS:
         values = build_values(model)
         key = [values[name] for name, column in list_columns(model).items() if column.primary_key]
         for method in ("add", "add_many", "put", "put_many"):
-            with source.begin(track_changes=tracks) as uow:
+            with source.begin() as uow:
                 entity = uow.repository(model).get(*key)
-            with storage.unit_of_work(track_changes=tracks) as uow:
+            with storage.unit_of_work() as uow:
                 getattr(uow.repository(model), method)([entity] if method.endswith("many") else entity)
                 assert read_row(uow.session, model) == values, (model, method)
                 uow.rollback()

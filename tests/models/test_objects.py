@@ -24,8 +24,8 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from mesh_storage import LogEntry, Mesh, MeshStorage, Node, UnitOfWork
 from mesh_storage.models.inspection import attribute_names, deferred_names, table_of
 from tests.models.conftest import Alert, Gateway, node, store_one_of_each
+from tests.support.helpers import columns_of
 
-WITH_A_STATE = {Gateway: "a subclass has all of SQLAlchemy at once", Mesh: "its join key is loaded on request"}
 COPIES: dict[str, Callable[[Any], Any]] = {
     "copy": copy.copy,
     "deepcopy": copy.deepcopy,
@@ -56,25 +56,24 @@ def test_model_constructor_accepts_backref_defined_by_app_model(storage: MeshSto
     with storage.begin(read_only=True) as uow:
         alerts = uow.session.scalars(select(Alert).join(Alert.node).where(Node.name == "node-a")).all()
         assert sorted(each.text for each in alerts) == ["down", "up"]
-        with pytest.raises(TypeError, match="Node has no attribute alarms"):
+        with pytest.raises(TypeError, match="'alarms' is an invalid keyword"):
             node(alarms=[])
 
 
-@pytest.mark.parametrize("names", ["nme", "metadata, nme", "registry", "_sa_instance_state", "__dict__"])
-def test_model_constructor_rejects_unmapped_attributes(names: str) -> None:
-    with pytest.raises(TypeError, match=f"Node has no attribute {names}"):
-        node(**dict.fromkeys(reversed(names.split(", ")), 1))
+@pytest.mark.parametrize("model", [Node, LogEntry])
+def test_model_constructor_rejects_unknown_attributes(model: Any) -> None:
+    with pytest.raises(TypeError, match=f"'nme' is an invalid keyword argument for {model.__name__}"):
+        model(nme=1)
 
 
-def test_attribute_set_listener_fires_in_model_constructor() -> None:
+@pytest.mark.parametrize(("model", "name"), [(Node, "port"), (LogEntry, "term")])
+def test_attribute_set_listener_fires_in_model_constructor(model: Any, name: str) -> None:
     heard: list[Any] = []
-    node(port=1)
-    with listening(Node.port, "set", lambda _node, value, *_: heard.append(value)):
-        made = node(port=2)
-        made.port = 3
-        node()
-    assert vars(node(port=4))["port"] == 4
-    assert "_sa_instance_state" not in vars(node(port=4))
+    model(**{name: 1})
+    with listening(getattr(model, name), "set", lambda _entity, value, *_: heard.append(value)):
+        setattr(model(**{name: 2}), name, 3)
+        model()
+    assert ("_sa_instance_state" in vars(model(**{name: 4}))) == (model is Node)
     assert heard == [2, 3]
 
 
@@ -88,7 +87,7 @@ def test_init_listener_can_change_constructor_arguments() -> None:
     with listening(Node, "init", note):
         assert node("a").region_id == "north"
         assert node("b", region_id="south").region_id == "south"
-    assert list(vars(node("c"))) == ["name", "ip_address"]
+    assert node("c").region_id is None
     assert heard == ["a", "b"]
 
 
@@ -134,7 +133,6 @@ def test_join_key_hash_is_available_only_on_explicit_access(storage: MeshStorage
         mesh = uow.meshes.add(Mesh(name="main"))
         uow.meshes.set_join_key(mesh.id, "secret")
         read = uow.meshes.get(mesh.id)
-    assert mesh.join_key_hash is None
     assert str(read.join_key_hash).startswith("scrypt$")
     assert copy.copy(read).join_key_hash == read.join_key_hash
     with pytest.raises(DetachedInstanceError):  # Returning None instead would let any node join a copy of the mesh.
@@ -161,13 +159,12 @@ def test_join_key_hash_is_available_only_on_explicit_access(storage: MeshStorage
         assert [uow.meshes.admits(copied.id, key) for key in ("secret", "other")] == [True, False]
 
 
-def test_model_instance_dict_contains_only_mapped_attributes(uow: UnitOfWork) -> None:
-    assert vars(node(port=5)) == {"name": "node-a", "ip_address": "10.0.0.1", "port": 5}
+def test_model_instance_dict_contains_only_mapped_attributes_and_the_state(uow: UnitOfWork) -> None:
     assert list(vars(LogEntry(term=1, index=1, entry={}))) == ["term", "index", "entry"]
-    returned = [each for each in store_one_of_each(uow) if type(each) not in WITH_A_STATE]
+    returned = store_one_of_each(uow)
     read = [uow.nodes.get(returned[0].id), *uow.nodes.page().items, *uow.nodes.stream(), uow.consensus_log.get(1)]
-    for each in (*returned, *read):
-        assert sorted(vars(each)) == sorted(set(attribute_names(type(each))) - deferred_names(type(each)))
+    for entity in (*returned, *read):
+        assert columns_of(entity).keys() == {*attribute_names(type(entity))} - deferred_names(type(entity))
 
 
 @pytest.mark.parametrize("touched", [False, True])

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import inspect, select, update
-from sqlalchemy.exc import IntegrityError, InvalidRequestError
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import joinedload, selectinload
 
 from mesh_storage import (
@@ -25,6 +25,7 @@ from mesh_storage import (
 )
 from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import attribute_names
+from mesh_storage.models.runtime import RUNTIME_MODELS
 from tests.models.conftest import Alert, message, node, store_one_of_each
 
 
@@ -45,7 +46,8 @@ def test_session_add_populates_id_defaults_and_timestamps(storage: MeshStorage) 
         assert each.created == each.updated
     with storage.begin(read_only=True) as uow:
         for stored, added in ((uow.routes.get(route.id), route), (uow.nodes.get(route.source.id), route.source)):
-            assert vars(stored) == {name: getattr(added, name) for name in attribute_names(type(added))}
+            for name in attribute_names(type(added)):
+                assert getattr(stored, name) == getattr(added, name)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,8 @@ def test_session_attaches_repository_objects_without_inserting_them_again(
 ) -> None:
     with storage.begin() as uow:
         returned = store_one_of_each(uow)
-        assert all(inspect(each).detached for each in returned)
+        assert all(inspect(each).detached == isinstance(each, RUNTIME_MODELS) for each in returned)
+        statements.clear()
         uow.session.add_all(returned)
         uow.session.flush()
         assert all(inspect(each).persistent for each in returned)
@@ -116,7 +119,7 @@ def test_rolled_back_objects_become_transient_again(storage: MeshStorage, taken:
             uow.nodes.add_many([made[1]])
         uow.messages.store(made[2])
         for each in made if taken else []:
-            assert inspect(each).detached
+            assert inspect(each).has_identity
             if taken != "touched":
                 uow.session.add(each)
         if taken.startswith("changed"):
@@ -140,15 +143,15 @@ def test_repository_add_accepts_node_that_is_pending_in_session(uow: UnitOfWork,
     assert uow.nodes.add(waiting) is waiting
     assert inspect(waiting).persistent
     uow.session.flush()
-    assert statements == []
+    assert statements == ["INSERT INTO nodes"]
     assert uow.nodes.count() == 1
 
 
 def test_repository_update_leaves_nothing_for_session_to_flush(uow: UnitOfWork, statements: list[str]) -> None:
     changed = uow.nodes.add(node())
-    uow.session.add(changed)
     changed.port = 5
     uow.nodes.update(changed)
+    statements.clear()
     uow.session.flush()
     assert statements == []
     assert uow.nodes.get(changed.id).port == 5
@@ -178,8 +181,8 @@ def test_session_queries_can_join_on_model_relationships(uow: UnitOfWork) -> Non
 
 
 def test_relationships_raise_instead_of_lazy_loading(uow: UnitOfWork, statements: list[str]) -> None:
-    a, _, route = two_nodes_and_a_route(uow)
-    uow.session.add_all([a, route])
+    a, b, route = two_nodes_and_a_route(uow)
+    uow.session.expunge(b)
     for access in (lambda: a.routes_out, lambda: a.routes_in, lambda: a.state, lambda: route.target):
         with pytest.raises(InvalidRequestError, match="raise_on_sql"):
             access()
@@ -209,7 +212,7 @@ def test_relationships_support_selectinload_and_joinedload(storage: MeshStorage,
 
 
 @pytest.mark.parametrize("loaded", [False, True])
-def test_deleting_node_cascades_to_routes_in_one_statement(
+def test_deleting_node_leaves_unloaded_routes_to_the_database(
     uow: UnitOfWork, statements: list[str], loaded: bool
 ) -> None:
     a, _, route = two_nodes_and_a_route(uow)
@@ -218,7 +221,7 @@ def test_deleting_node_cascades_to_routes_in_one_statement(
     statements.clear()
     uow.session.delete(found)
     uow.session.flush()
-    assert statements == ["DELETE FROM nodes"]
+    assert statements == ["DELETE FROM routes"] * loaded + ["DELETE FROM nodes"]
     assert uow.routes.find(route.id) is None
 
 
@@ -232,8 +235,9 @@ def test_session_identity_map_holds_one_object_per_row(storage: MeshStorage) -> 
         first, second = (uow.session.scalars(select(Node)).one() for _ in range(2))
         assert first is second
         assert first is not stored
+        assert uow.nodes.get(stored.id) is first
         with pytest.raises(InvalidRequestError, match="already present"):
-            uow.session.add(uow.nodes.get(stored.id))
+            uow.session.add(stored)
 
 
 @pytest.mark.parametrize("new", [False, True])
@@ -260,20 +264,18 @@ def test_session_can_refresh_and_expire_repository_objects(uow: UnitOfWork) -> N
 
 def test_session_constraint_error_names_model_attribute(storage: MeshStorage) -> None:
     with pytest.raises(InvalidInputError) as bad_port, storage.begin() as uow:
-        uow.session.add_all([node("good"), node("bad", id=f"node_{0:026}", port=0)])
+        uow.session.add_all([node("good"), node("bad", port=0)])
     assert bad_port.value.field == "Node.port"
-    assert str(bad_port.value).startswith(f"Node.port of 'node_{0:026}'")
+    assert str(bad_port.value).startswith("Node.port must be")
     with pytest.raises(InvalidInputError) as no_name, storage.begin() as uow:
         uow.session.add(Mesh(description="nameless"))
     assert no_name.value.field == "Mesh.name"
-    with pytest.raises(InvalidInputError) as removed, storage.begin() as uow:
-        a, *_ = two_nodes_and_a_route(uow)
-        found = uow.session.scalars(select(Node).where(Node.id == a.id).options(selectinload(Node.routes_out))).one()
-        found.routes_out.clear()
-        with pytest.raises(IntegrityError) as refused:
-            uow.session.flush()
-        raise refused.value
-    assert removed.value.field == "Route.source_node_id"
+
+
+def test_route_that_is_removed_from_its_node_is_deleted(uow: UnitOfWork) -> None:
+    a, *_ = two_nodes_and_a_route(uow)
+    uow.nodes.get(a.id, load=Node.routes_out).routes_out.clear()
+    assert uow.routes.count() == 0
 
 
 def test_session_delete_of_a_mesh_deletes_its_loaded_nodes(uow):

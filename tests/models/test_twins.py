@@ -205,7 +205,6 @@ ORIGINS = [
     "rolled back after add",
 ]
 HIDDEN = "Repositories hide a mesh's `join_key_hash` and a log entry's `data`"
-KEPT_HISTORY = "An object whose `add` was rolled back can regain the history of a new object"
 INSTANT_DEFAULTS = "An id or a column default that an `init` listener sets has no history"
 
 
@@ -215,10 +214,8 @@ def explain(origin, use, subject, name, *, is_own_session):
         is_dropped = use in (merge, deep_copy, bulk_save) or (is_own_session and use in (add, clone, replace))
         if subject.startswith("history") or (subject == "row" and is_dropped):
             return HIDDEN
-    if origin == "rolled back after add" and (
-        subject.startswith("history") or (subject == "row" and use is replace and is_own_session)
-    ):
-        return KEPT_HISTORY
+    if name in ("join_key_hash", "data") and (use, subject) == (edit, "history after") and not is_own_session:
+        return HIDDEN
     return None
 
 
@@ -242,10 +239,10 @@ def test_model_differs_from_its_twin_only_as_intended(request, storage, run, mod
                     unintended.append(f"{origin}, {use.__name__}, {fact}: {ours.get(fact)} != {twin.get(fact)}")
     assert not unintended, "\n".join(unintended)
     has_hidden = any(mapped.deferred for mapped in sa.inspect(model).column_attrs)
-    assert (HIDDEN if has_hidden else KEPT_HISTORY) in explanations
+    assert (HIDDEN in explanations) == has_hidden
 
 
-@pytest.mark.parametrize("difference", [HIDDEN, KEPT_HISTORY, INSTANT_DEFAULTS])
+@pytest.mark.parametrize("difference", [HIDDEN, INSTANT_DEFAULTS])
 def test_manual_lists_each_intended_difference_once(difference):
     assert (
         "".join(

@@ -13,7 +13,7 @@ import pytest
 
 from mesh_storage import MeshStorage, NotFoundError, UnitOfWork, testing
 from tests.support import sync_api
-from tests.support.helpers import pages
+from tests.support.helpers import columns_of, pages
 from tests.support.keyed_repositories import KINDS, every_kind, key_of, keys_of
 
 # Shared fixtures
@@ -33,7 +33,7 @@ def test_get_and_find_return_complete_objects_usable_after_transaction_ends(stor
     key = key_of(kind, stored)
     with storage.unit_of_work(read_only=True) as uow:
         got, found = getattr(uow, kind).get(key), getattr(uow, kind).find(key)
-    assert vars(got) == vars(found) == vars(stored)
+    assert columns_of(got) == columns_of(found) == columns_of(stored)
     name = f", name={got.name!r}" if kind == "nodes" else ""
     assert repr(got) == f"{type(got).__name__}({KINDS[kind][1]}={key!r}{name})"
     times = {value for name, value in vars(got).items() if name.startswith(("created", "updated"))}

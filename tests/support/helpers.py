@@ -59,6 +59,11 @@ def node(name: str = "a", **columns: Any) -> Node:
     return Node(name=name, ip_address="10.0.0.1", **columns)
 
 
+def columns_of(entity: Any) -> dict[str, Any]:
+    """Return an object's loaded attributes, without SQLAlchemy's instance state."""
+    return {name: value for name, value in vars(entity).items() if name != "_sa_instance_state"}
+
+
 def ids(aggregates: Iterable[Any]) -> list[str]:
     """Return the IDs of model objects. For a delivery, return the ID of its message."""
     return [each.message.id if isinstance(each, Delivery) else each.id for each in aggregates]

@@ -1,7 +1,8 @@
-"""The runtime repositories list and update objects as the model repositories do, and report lost edits."""
+"""The runtime repositories list and update objects as the model repositories do, and refuse to lose an assignment."""
 
 from __future__ import annotations
 
+import copy
 import tracemalloc
 from collections import Counter
 
@@ -78,6 +79,8 @@ def test_update_writes_the_value_unless_the_row_has_changed(storage, events, nam
         setattr(entry, attribute, new)
         getattr(uow, name).update(entry)
         uow.rollback()
+        assert getattr(entry, attribute) == old
+        setattr(entry, attribute, new)
         getattr(uow, name).update(entry)
     assert repository.update(entry).updated_at == repository.get("key").updated_at > outdated.updated_at
     assert getattr(repository.get("key"), attribute) == new
@@ -107,19 +110,21 @@ def test_update_of_a_node_state_is_a_heartbeat(storage):
 
 
 @each_repository
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_commit_reports_only_an_edit_that_is_not_stored(storage, events, track_changes, name, attribute, old, new):
-    for key in ("key", "copy"):
-        with storage.begin(track_changes=track_changes) as uow:
-            entry = getattr(uow, name).put("key", old)
-            setattr(entry, attribute, new)
-            getattr(uow, name).put(key, getattr(entry, attribute))
-    assert events() == []
-    with storage.begin(track_changes=track_changes) as uow:
-        getattr(uow, name).put("key", old)
-        setattr(getattr(uow, name).get("key"), attribute, new)
-    assert events() == ["unsaved_changes"]
-    assert getattr(getattr(storage, name).get("key"), attribute) == old
+def test_commit_refuses_only_an_assignment_that_no_write_of_its_key_follows(storage, name, attribute, old, new):
+    def assign(target):
+        with storage.begin() as uow:
+            repository = getattr(uow, name)
+            repository.put("key", old)
+            setattr(repository.get("key"), attribute, new)
+            if target:
+                repository.put(target, new)
+
+    for target in (None, "copy"):
+        with pytest.raises(InvalidInputError, match=f"{attribute} was assigned, but not stored"):
+            assign(target)
+        assert getattr(storage, name).count() == 0
+    assign("key")
+    assert getattr(getattr(storage, name).get("key"), attribute) == new
 
 
 @pytest.mark.parametrize(
@@ -144,41 +149,32 @@ def test_only_a_claimed_message_that_keeps_its_id_is_reported(storage, events, s
     assert events() == ["not_forwarded"]
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_commit_reports_only_an_in_place_edit_that_is_not_stored(storage, events, track_changes):
+def test_in_place_edit_is_stored_only_by_a_write(storage):
     def edit(store):
-        with storage.begin(track_changes=track_changes) as uow:
+        with storage.begin() as uow:
             entry = uow.runtime_config.get("key")
             entry.value["count"] += 1
             store(uow, entry)
-        return events()
+        return storage.runtime_config.value("key")["count"]
 
     storage.runtime_config.put("key", {"count": 0})
-    assert edit(lambda uow, entry: uow.runtime_config.update(entry)) == []
-    assert edit(lambda uow, entry: uow.runtime_config.put("key", entry.value)) == []
-    assert edit(lambda uow, entry: uow.routing_table.put("other", entry.value)) == []
-    assert edit(lambda uow, entry: uow.routing_table.replace_all({"other": entry.value})) == []
-    assert edit(lambda *_: None) == ["unsaved_changes"]
-    assert storage.runtime_config.get("key").value == {"count": 2}
+    assert edit(lambda uow, entry: uow.runtime_config.update(entry)) == 1
+    assert edit(lambda uow, entry: uow.runtime_config.put("key", entry.value)) == 2
+    assert edit(lambda *_: None) == 2
 
 
 @pytest.mark.parametrize("criteria", [[], [Message.id == "1"]])
-def test_message_can_supply_the_content_of_a_new_one(storage, events, criteria):
+def test_only_a_copy_of_a_stored_message_can_be_assigned_to(storage, criteria):
+    def assign(prepare):
+        with storage.begin() as uow:
+            (message,) = map(prepare, uow.messages.list(*criteria))
+            message.content += b"b"
+
     storage.messages.store(Message(id="1", from_node="a", to_node="b", content=b"a"))
-    with storage.begin() as uow:
-        (message,) = uow.messages.list(*criteria)
-        message.content += b"b"
-        uow.messages.send(Message(id="2", from_node="b", to_node="c", content=message.content))
-    assert events() == []
-
-
-def test_many_runtime_objects_do_not_hide_the_edit_of_a_node(storage, events):
-    node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
-    with storage.begin() as uow:
-        uow.state.put_many(dict.fromkeys(map(str, range(1001)), b""))
-        uow.state.list()
-        uow.nodes.get(node.id).port = 1
-    assert events() == ["unsaved_changes"]
+    assign(copy.copy)
+    with pytest.raises(InvalidInputError, match="a stored one cannot change"):
+        assign(lambda message: message)
+    assert storage.messages.get("1").content == b"a"
 
 
 def test_update_refuses_a_changed_key(storage):
@@ -196,49 +192,28 @@ def test_update_refuses_an_entry_without_a_value(storage):
     assert storage.runtime_config.value("key") == 1
 
 
-def edit_after_put(states, entry):
-    states.put("key", entry.state)
-    entry.state["count"] += 1
-
-
-def update_the_copy(states, entry):
-    copy = states.put("other", entry.state)
-    copy.state = {}
-    states.update(copy)
-
-
-def put_many_others(states, _entry):
-    states.put_many(dict.fromkeys(map(str, range(1001)), 0))
-
-
-def copy_among_many_others(states, entry):
-    put_many_others(states, entry)
-    states.put("other", entry.state)
-    put_many_others(states, entry)
-
-
-# Each case has what a program does after it has edited an entry, and whether an edit is then lost.
-AFTER_AN_EDIT = {
-    "heartbeat": (lambda states, _: states.merge("key", {"load": 1}), True),
-    "edit after put": (edit_after_put, True),
-    "many other entries": (put_many_others, True),
-    "copy among many other entries": (copy_among_many_others, False),
-    "derived value": (lambda states, entry: states.put("key", {**entry.state, "load": 1}), False),
-    "derived patch": (lambda states, entry: states.merge_many({"key": {**entry.state, "load": 1}}), False),
-    "patch for another node": (lambda states, entry: states.merge("other", entry.state), False),
-    "update of the copy": (update_the_copy, False),
+WRITES = {
+    "put": lambda states: states.put("key", {"count": 1}),
+    "put_many": lambda states: states.put_many({"key": {"count": 1}}),
+    "merge": lambda states: states.merge("key", {"count": 1}),
+    "merge_many": lambda states: states.merge_many({"key": {"count": 1}}),
+    "delete": lambda states: states.delete("key"),
 }
 
 
-@pytest.mark.parametrize("case", AFTER_AN_EDIT)
-def test_write_accepts_only_the_edit_that_may_have_supplied_its_value(storage, events, case):
-    proceed, is_lost = AFTER_AN_EDIT[case]
-    storage.node_states.put_many({"key": {"count": 0}, "other": {"load": 0}})
-    with storage.begin() as uow:
+@pytest.mark.parametrize("write", WRITES)
+def test_write_of_its_key_accepts_an_earlier_assignment_only(storage, write):
+    storage.node_states.put("key", {"count": 0})
+    with storage.unit_of_work() as uow:
         entry = uow.node_states.get("key")
-        entry.state["count"] += 1
-        proceed(uow.node_states, entry)
-    assert events() == (["unsaved_changes"] if is_lost else [])
+        entry.state = {"count": 1}
+        WRITES[write](uow.node_states)
+        uow.commit()
+        entry = uow.node_states.put("key", {"count": 0})
+        WRITES[write](uow.node_states)
+        entry.state = {"count": 2}
+        with pytest.raises(InvalidInputError, match="was assigned, but not stored"):
+            uow.commit()
 
 
 def test_edit_that_a_conditional_put_has_rejected_is_not_reported(storage, events):
@@ -251,13 +226,21 @@ def test_edit_that_a_conditional_put_has_rejected_is_not_reported(storage, event
     assert events() == []
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_edit_of_a_state_that_was_listed_with_its_node_is_reported(storage, events, track_changes):
-    storage.node_states.put(storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1")).id, {})
-    with storage.begin(track_changes=track_changes) as uow:
-        for _, entry in uow.nodes.with_state():
-            entry.state["load"] = 1
-    assert events() == ["unsaved_changes"]
+@pytest.mark.parametrize("read", ["with_state", "load"])
+def test_assignment_to_a_state_that_was_read_with_its_node_is_never_lost(storage, read):
+    node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    storage.node_states.put(node.id, {})
+    try:
+        with storage.begin() as uow:
+            if read == "load":
+                entry = uow.nodes.get(node.id, load=[Node.state]).state
+            else:
+                ((_, entry),) = uow.nodes.with_state()
+            entry.state = {"load": 1}
+    except InvalidInputError:
+        assert read == "with_state"
+    else:
+        assert storage.node_states.get(node.id).state == {"load": 1}
 
 
 def test_message_of_an_extended_receipt_counts_as_claimed(storage, events):

@@ -1,33 +1,23 @@
-"""The search for unsaved changes leaves objects alone, and takes limited memory and time."""
+"""A unit of work refuses to lose an assignment to a runtime entry, and does not retain the other entries."""
 
 from __future__ import annotations
 
 import gc
 import tracemalloc
 import weakref
-from collections import Counter
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 
 import pytest
 from sqlalchemy import func
 
-from mesh_storage import Mesh, Message, Node, StateEntry
-from mesh_storage._util import call_sites
+from mesh_storage import InvalidInputError, Mesh, Message, Node, StateEntry
 from tests.support import both_apis
 
 storage = both_apis.storage
 
 LATER = datetime(2100, 1, 1, tzinfo=UTC)
 COUNT, SIZE = 100, 2**18
-
-
-@pytest.fixture
-def reported(caplog, monkeypatch):
-    monkeypatch.setattr(call_sites, "_reported", Counter())
-    return lambda: [
-        name for record in caplog.records if record.event == "unsaved_changes" for name in record.attributes
-    ]
 
 
 @contextmanager
@@ -47,24 +37,21 @@ def build_document():
 
 @pytest.mark.parametrize("expiry", [LATER, None, func.now()], ids=["later", "never", "sql"])
 @pytest.mark.parametrize(("name", "value"), [("state", b""), ("runtime_config", 1)])
-def test_update_reports_a_changed_expiry(storage, reported, caplog, name, value, expiry):
+def test_update_refuses_a_changed_expiry(storage, name, value, expiry):
     entry = getattr(storage, name).put("key", value, ttl=600)
     entry.expires_at = expiry
-    getattr(storage, name).update(entry)
-    assert reported() == [f"{type(entry).__name__}.expires_at"]
-    assert "touch(" in caplog.text
+    with pytest.raises(InvalidInputError, match=r"expires_at.*touch\("):
+        getattr(storage, name).update(entry)
 
 
-def test_update_reports_a_changed_loss(storage, reported, caplog):
-    with storage.begin() as uow:
-        entry = uow.node_states.put("key", {})
-        entry.lost_at = LATER
-        uow.node_states.update(entry)
-    assert reported() == ["NodeState.lost_at"]
-    assert "mark_lost(" in caplog.text
+def test_update_refuses_a_changed_loss(storage):
+    entry = storage.node_states.put("key", {})
+    entry.lost_at = LATER
+    with pytest.raises(InvalidInputError, match=r"lost_at.*mark_lost\("):
+        storage.node_states.update(entry)
 
 
-def test_update_accepts_an_expiry_that_is_unchanged_stored_or_omitted(storage, reported):
+def test_update_accepts_an_expiry_that_is_unchanged_stored_or_omitted(storage):
     entry = storage.state.put("key", b"", ttl=600)
     storage.state.touch("key", if_version=entry.version, ttl=700)
     entry.expires_at = entry.expires_at
@@ -72,27 +59,7 @@ def test_update_accepts_an_expiry_that_is_unchanged_stored_or_omitted(storage, r
     entry.expires_at = storage.state.touch("key", if_version=entry.version, ttl=800).expires_at
     storage.state.update(entry)
     storage.state.update(StateEntry(key="key", value=b"new"))
-    assert reported() == []
-
-
-def test_plain_value_can_be_changed(storage, reported):
-    storage.runtime_config.put("key", {})
-    with storage.begin() as uow:
-        uow.runtime_config.value("key")["ttl"] = 5
-    assert reported() == []
-
-
-@pytest.mark.parametrize("target", ["key", "copy", None])
-def test_search_leaves_an_entry_unmodified(storage, reported, target):
-    storage.runtime_config.put("key", {})
-    with storage.begin() as uow:
-        entry = uow.runtime_config.get("key")
-        entry.value["ttl"] = 5
-        with uow.savepoint():
-            if target:
-                uow.runtime_config.put(target, entry.value)
-    assert [name for name in vars(entry) if name.startswith("_")] == []
-    assert reported() == ([] if target else ["ConfigEntry.value"])
+    assert storage.state.get("key").expires_at == entry.expires_at
 
 
 LARGE_WRITES = {
@@ -106,8 +73,7 @@ LARGE_WRITES = {
 
 
 @pytest.mark.parametrize("name", LARGE_WRITES)
-def test_large_values_are_not_retained_and_hide_no_change(storage, reported, name):
-    storage.routing_table.put("small", 1)
+def test_large_values_are_not_retained(storage, name):
     with storage.begin() as uow, retaining_little():
         for number in range(1, COUNT + 1):
             LARGE_WRITES[name](getattr(uow, name), str(number))
@@ -116,8 +82,6 @@ def test_large_values_are_not_retained_and_hide_no_change(storage, reported, nam
             assert all(map(uow.consensus_log.get, range(1, COUNT + 1)))
         else:
             assert sum(1 for _ in getattr(uow, name).stream(batch_size=5)) == COUNT
-        uow.routing_table.get("small").route = 2
-    assert reported() == ["RoutingEntry.route"]
 
 
 def test_large_related_objects_are_not_retained(storage):
@@ -127,7 +91,7 @@ def test_large_related_objects_are_not_retained(storage):
         assert sum(1 for _ in uow.nodes.stream(load=[Node.mesh], batch_size=5)) == COUNT
 
 
-def test_entries_that_grow_are_not_retained(storage, reported):
+def test_entries_that_grow_are_not_retained(storage):
     keys = [*map(str, range(COUNT))]
     storage.state.put_many(dict.fromkeys(keys, b""))
     with storage.begin() as uow, retaining_little():
@@ -135,26 +99,23 @@ def test_entries_that_grow_are_not_retained(storage, reported):
             entry = uow.state.get(key)
             entry.value = bytes(SIZE)
             uow.state.put(key, entry.value)
-    assert reported() == []
 
 
 @pytest.mark.parametrize("step", ["commit", "savepoint", "rollback"])
-def test_long_loop_releases_its_entries_and_still_reports_changes(storage, reported, step):
+def test_long_loop_releases_its_entries_and_still_refuses_to_lose_an_assignment(storage, step):
     storage.node_states.put_many({str(number): {"load": 0} for number in range(1000)})
-    with storage.begin() as uow:
-        node = uow.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
-        uow.state.put("early", b"").value = b"lost"
+    with storage.unit_of_work() as uow:
         entries = uow.node_states.list()
         last = weakref.ref(entries.pop())
         for entry in entries[:40]:
             with suppress(KeyError), nullcontext() if step == "commit" else uow.savepoint():
-                entry.state["load"] += 1
+                entry.state = {"load": 1}
                 if step == "rollback":
                     raise KeyError
                 uow.node_states.update(entry)
             if step == "commit":
                 uow.commit()
         assert last() is None
-        node.port = 1
         uow.runtime_config.put("late", 1).value = 2
-    assert sorted(reported()) == ["ConfigEntry.value", "Node.port", "StateEntry.value"]
+        with pytest.raises(InvalidInputError, match=r"ConfigEntry\.value was assigned"):
+            uow.commit()

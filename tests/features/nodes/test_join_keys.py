@@ -10,8 +10,6 @@ from sqlalchemy.orm import make_transient
 from mesh_storage import AlreadyExistsError, ConflictError, Mesh, MeshStorage, Node
 from tests.support.helpers import listening, logged, undone
 
-each_mode = pytest.mark.parametrize("tracks", [False, True], ids=["default", "tracked"])
-
 
 @pytest.fixture(autouse=True, params=["fast path", "Session"])
 def path(request):
@@ -42,8 +40,7 @@ def admitted(storage, mesh):
     return [key for key in ("secret", "a guess", None) if storage.meshes.admits(mesh.id, key)]
 
 
-@each_mode
-def test_add_that_run_retries_keeps_the_join_key(storage, office, tracks):
+def test_add_that_run_retries_keeps_the_join_key(storage, office):
     branch = Mesh(name="branch", allow_join=True, join_key_hash=office.join_key_hash)
     conflicts = [ConflictError("a forced conflict", retryable=True)]
 
@@ -52,7 +49,7 @@ def test_add_that_run_retries_keeps_the_join_key(storage, office, tracks):
         if conflicts:
             raise conflicts.pop()
 
-    storage.run(work, track_changes=tracks)
+    storage.run(work)
     assert admitted(storage, branch) == ["secret"]
 
 
@@ -69,11 +66,10 @@ def test_hash_stays_hidden_after_a_failed_add(storage, office):
     assert office.join_key_hash.encode() not in pickle.dumps(office)
 
 
-@each_mode
 @pytest.mark.parametrize(("key", "expected"), [("another", []), (None, ["secret", "a guess", None])])
-def test_put_of_an_earlier_read_does_not_undo_set_join_key(storage, office, tracks, key, expected):
+def test_put_of_an_earlier_read_does_not_undo_set_join_key(storage, office, key, expected):
     storage.meshes.set_join_key(office.id, key)
-    with storage.begin(track_changes=tracks) as uow:
+    with storage.begin() as uow:
         uow.meshes.put(office)
     assert admitted(storage, office) == expected
 
@@ -86,11 +82,10 @@ def is_open(storage, mesh_id):
     return storage.meshes.admits(mesh_id, None)
 
 
-@each_mode
 @pytest.mark.parametrize("read", ["before", "inside"])
-def test_hash_stays_hidden_after_a_put_is_rolled_back(storage, office, tracks, read):
+def test_hash_stays_hidden_after_a_put_is_rolled_back(storage, office, read):
     hashed = office.join_key_hash
-    with suppress(AbandonError), storage.begin(track_changes=tracks) as uow:
+    with suppress(AbandonError), storage.begin() as uow:
         mesh = office if read == "before" else uow.meshes.get(office.id)
         mesh.description = "changed"
         uow.meshes.put(mesh)
@@ -100,7 +95,7 @@ def test_hash_stays_hidden_after_a_put_is_rolled_back(storage, office, tracks, r
 
 
 @pytest.mark.parametrize("how", ["cascade", "session.add"])
-def test_tracked_retry_keeps_the_join_key_of_a_mesh_that_was_read_back(storage, office, how):
+def test_retry_keeps_the_join_key_of_a_mesh_that_was_read_back(storage, office, how):
     branch = Mesh(name="branch", allow_join=True, join_key_hash=office.join_key_hash)
     node = Node(name="gw", ip_address="10.0.0.1", mesh=branch) if how == "cascade" else None
     conflicts = [ConflictError("a forced conflict", retryable=True)]
@@ -115,9 +110,8 @@ def test_tracked_retry_keeps_the_join_key_of_a_mesh_that_was_read_back(storage, 
     assert not is_open(storage, storage.meshes.get_by_name("branch").id)
 
 
-@each_mode
-def test_mesh_that_is_meant_to_be_open_logs_nothing(storage, other, office, caplog, tracks):
-    with storage.begin(track_changes=tracks) as uow:
+def test_mesh_that_is_meant_to_be_open_logs_nothing(storage, other, office, caplog):
+    with storage.begin() as uow:
         uow.meshes.add(Mesh(name="lobby", allow_join=True))
         uow.meshes.put(Mesh(name="lobby", allow_join=True, description="edited"), by=[Mesh.name])
         uow.meshes.put(office)
@@ -135,13 +129,12 @@ def read_without_hash(storage, mesh_id, source):
     return mesh
 
 
-@each_mode
 @pytest.mark.parametrize("method", ["add", "put"])
-def test_copy_keeps_its_join_key_or_warns(storage, other, office, caplog, method, tracks):
+def test_copy_keeps_its_join_key_or_warns(storage, other, office, caplog, method):
     for source in (None, "session", "clone", "deep copy"):
         caplog.clear()
         mesh = read_without_hash(storage, office.id, source) if source else office
-        with other.unit_of_work(track_changes=tracks) as uow:
+        with other.unit_of_work() as uow:
             getattr(uow.meshes, method)(mesh)
             assert is_open(uow, office.id) == len(logged(caplog, "open_mesh")) == bool(source)
             uow.rollback()
@@ -158,22 +151,20 @@ def test_put_warns_if_an_earlier_copy_has_no_key(storage, other, caplog, source)
     assert mesh.id in record["message"]
 
 
-@each_mode
-def test_open_mesh_that_returns_to_its_row_logs_nothing(storage, caplog, tracks):
+def test_open_mesh_that_returns_to_its_row_logs_nothing(storage, caplog):
     lobby = storage.meshes.add(Mesh(name="lobby", allow_join=True))
     for source in ("session", "clone", "deep copy"):
         mesh = read_without_hash(storage, lobby.id, source)
         mesh.description = source
         storage.meshes.update_many(Mesh.id == lobby.id, values={"description": "changed meanwhile"})
-        with storage.begin(track_changes=tracks) as uow:
+        with storage.begin() as uow:
             uow.meshes.put(mesh)
         assert storage.meshes.get(lobby.id).description == source
     assert logged(caplog, "open_mesh") == []
 
 
-@each_mode
-def test_rollback_restores_the_hash_that_a_put_has_replaced(other, office, tracks):
-    with other.begin(track_changes=tracks) as uow:
+def test_rollback_restores_the_hash_that_a_put_has_replaced(other, office):
+    with other.begin() as uow:
         with undone(uow):
             uow.meshes.put(Mesh(id=office.id, name="office"))
             uow.meshes.put(office)
@@ -181,7 +172,7 @@ def test_rollback_restores_the_hash_that_a_put_has_replaced(other, office, track
     assert admitted(other, office) == ["secret"]
 
 
-def test_tracked_mesh_shows_the_key_that_was_set_last(storage, other, office):
+def test_mesh_shows_the_key_that_was_set_last(storage, other, office):
     storage.meshes.set_join_key(office.id, "a guess")
     with storage.begin() as uow:
         mesh = uow.meshes.get(office.id)
