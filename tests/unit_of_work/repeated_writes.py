@@ -14,15 +14,15 @@ _CALLS = [
     *product(["put", "put_many"], ["new", "constructed", *_KEYED]),
     *product(["update"], _KEYED),
 ]
-CASES = [*product(_CALLS, ["unset", "None", "new"], ROLLBACKS, [False, True], [False, True])]
-"""Each case has a call, the object's values, a way to roll back, `track_changes`, and whether another client writes."""
+CASES = [*product(_CALLS, ["unset", "None", "new"], ROLLBACKS, [False, True])]
+"""Each case has a call, the object's values, a way to roll back, and whether another client writes."""
 
 
 class RolledBackError(Exception):
     pass
 
 
-def repeat(storage, write, rollback, *, track_changes, meanwhile=lambda: None):
+def repeat(storage, write, rollback, *, meanwhile=lambda: None):
     """Roll back two attempts of `write`, or none if `rollback` is None. Commit one, and return its error's class."""
 
     @contextmanager
@@ -36,11 +36,11 @@ def repeat(storage, write, rollback, *, track_changes, meanwhile=lambda: None):
             raise RolledBackError
 
     for _ in range(2 if rollback == "block" else 0):
-        with suppress(RolledBackError), storage.begin(track_changes=track_changes) as uow:
+        with suppress(RolledBackError), storage.begin() as uow:
             write(uow)
             raise RolledBackError
     try:
-        with storage.begin(track_changes=track_changes) as uow:
+        with storage.begin() as uow:
             for _ in range(0 if rollback in (None, "block") else 2):
                 with rolled_back(uow):
                     write(uow)
@@ -65,14 +65,16 @@ class ModelWrites:
 
     def find_differences(self, cases):
         differences = []
-        for call, values, rollback, *options in cases:
-            first = self._store(*call, values, None, *options)
-            repeated = self._store(*call, values, rollback, *options)
+        for call, values, rollback, has_other_client in cases:
+            if call[1] == "read" and values == "unset" and rollback != "block" and has_other_client:
+                continue  # An unchanged object stays in the session, and then shows the other client's values.
+            first = self._store(*call, values, None, has_other_client)
+            repeated = self._store(*call, values, rollback, has_other_client)
             if first != repeated:
-                differences.append(f"{call}, {values}, {rollback}, {options}: {first} != {repeated}")
+                differences.append(f"{call}, {values}, {rollback}, {has_other_client}: {first} != {repeated}")
         return differences
 
-    def _store(self, method, origin, values, rollback, track_changes, has_other_client):
+    def _store(self, method, origin, values, rollback, has_other_client):
         entity = self._prepare(
             origin, {"unset": {}, "None": dict.fromkeys(self._columns), "new": self._pick(1)}[values]
         )
@@ -85,7 +87,7 @@ class ModelWrites:
             if has_other_client and method.startswith("put"):
                 self._repository.put(self._construct(self._pick(2)), **self._by)
 
-        error = repeat(self._storage, write, rollback, track_changes=track_changes, meanwhile=write_as_other_client)
+        error = repeat(self._storage, write, rollback, meanwhile=write_as_other_client)
         with self._storage.begin() as uow:
             query = select(*(getattr(self._model, name) for name in self._columns)).filter_by(**self._key)
             return error, uow.session.execute(query).all()

@@ -87,11 +87,10 @@ class Case(NamedTuple):
     """The method whose block encloses the payment and the mistake."""
     is_caught_outside: bool
     """Whether the error leaves that block."""
-    track_changes: bool
 
 
 BLOCKS = [(None, False), ("unclosed", False), *product(["savepoint", "begin", "begin_nested"], [False, True])]
-CASES = [Case(mistake, *block, tracks) for mistake, block, tracks in product(MISTAKES, BLOCKS, [False, True])]
+CASES = [Case(mistake, *block) for mistake, block in product(MISTAKES, BLOCKS)]
 CALLS = ["sync", "awaited", "not awaited"]
 
 
@@ -167,7 +166,7 @@ def test_block_raises_or_commits_after_a_caught_error(storage, mesh_storage_url,
             begin = opened.unit_of_work if is_explicit else opened.begin
             for number, case in enumerate(cases, 1):
                 with suppress(Exception):
-                    async with entered(begin(track_changes=case.track_changes)) as uow:
+                    async with entered(begin()) as uow:
                         await pay(uow, number, case, call)
                         if is_explicit:
                             await result_of(uow.commit())
@@ -178,9 +177,9 @@ def test_block_raises_or_commits_after_a_caught_error(storage, mesh_storage_url,
 
 
 @pytest.mark.parametrize("call", CALLS)
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_consumer_acknowledges_a_message_only_with_its_work(storage, mesh_storage_url, call, track_changes):
-    cases = [case for case in CASES if case.track_changes == track_changes]
+def test_consumer_acknowledges_a_message_only_with_its_work(storage, mesh_storage_url, call):
+    # A commit in a handler would end the consumer.
+    cases = [case for case in CASES if "commit" not in case and "begin" not in case]
     cases = cases if call == "not awaited" else random.Random(2).sample(cases, 25)
     create_accounts(storage, len(cases))
     numbers = range(1, len(cases) + 1)
@@ -191,7 +190,7 @@ def test_consumer_acknowledges_a_message_only_with_its_work(storage, mesh_storag
         await pay(uow, number, cases[number - 1], call)
 
     async def consume():
-        async with AsyncMeshStorage.open(mesh_storage_url, track_changes=track_changes) as opened:
+        async with AsyncMeshStorage.open(mesh_storage_url) as opened:
             stop = asyncio.Event()
             consumer = asyncio.create_task(opened.consume("b", handle, max_attempts=1, poll=0.02, stop=stop))
             while not consumer.done() and ((left := await opened.messages.backlog("b")).due or left.leased):
@@ -200,7 +199,7 @@ def test_consumer_acknowledges_a_message_only_with_its_work(storage, mesh_storag
             await consumer
 
     if call == "sync":
-        with MeshStorage.open(mesh_storage_url, track_changes=track_changes) as opened:
+        with MeshStorage.open(mesh_storage_url) as opened:
             consume_all(opened, lambda *arguments: asyncio.run(handle(*arguments)), max_attempts=1)
     else:
         asyncio.run(consume())
@@ -208,16 +207,15 @@ def test_consumer_acknowledges_a_message_only_with_its_work(storage, mesh_storag
     check_outcomes(storage, cases, {*numbers} - failed)
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_commit_explains_a_flush_without_await_and_the_unit_of_work_continues(storage, mesh_storage_url, track_changes):
+def test_commit_explains_a_flush_without_await_and_the_unit_of_work_continues(storage, mesh_storage_url):
     create_accounts(storage, 1)
 
     async def main():
         async with (
             AsyncMeshStorage.open(mesh_storage_url) as opened,
-            opened.unit_of_work(track_changes=track_changes) as uow,
+            opened.unit_of_work() as uow,
         ):
-            await pay(uow, 1, Case("lazy load", None, False, track_changes), "not awaited")
+            await pay(uow, 1, Case("lazy load", None, False), "not awaited")
             with pytest.raises(MeshStorageError, match="rolled back, not committed") as caught:
                 await uow.commit()
             assert caught.value.committed == "no"
@@ -259,7 +257,7 @@ def test_rollback_without_await_raises_and_undoes_nothing(storage, mesh_storage_
 
     async def main():
         async with AsyncMeshStorage.open(mesh_storage_url) as opened, opened.begin() as uow:
-            await pay(uow, 1, Case("flush", None, False, False), "awaited")
+            await pay(uow, 1, Case("flush", None, False), "awaited")
             with pytest.raises(MissingGreenlet):
                 uow.session.sync_session.rollback()
 

@@ -1,9 +1,9 @@
-"""A unit of work that ends without an exception has stored its writes, or has logged that some were rolled back."""
+"""A unit of work that ends without an exception has stored its writes, and one that has lost some of them raises."""
 
 import asyncio
 import inspect
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import Generic, TypeVar
 
 import pytest
@@ -14,7 +14,6 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage import MeshStorage, MeshStorageError, Message, Node, Settings, StateEntry
 from mesh_storage.aio import AsyncMeshStorage
-from tests.support.helpers import logged
 
 pytestmark = pytest.mark.filterwarnings("ignore:transaction already deassociated")
 
@@ -51,21 +50,21 @@ def storage(opened):
     return opened[0]
 
 
-@pytest.fixture(params=["sync", "sync tracked", "async", "async tracked"])
-def run(request, opened, storage, caplog):
+@pytest.fixture(params=["sync", "asyncio"])
+def run(request, opened, storage):
     """Return a function that runs a coroutine function in `begin()`, and returns the stored keys."""
 
     async def main(work):
         async with AsyncExitStack() as stack:
             chosen = storage
-            if "async" in request.param:
+            if request.param == "asyncio":
                 chosen = await stack.enter_async_context(AsyncMeshStorage.open(opened[1]))
-            async with entered(chosen.begin(track_changes="tracked" in request.param)) as uow:
+            async with entered(chosen.begin()) as uow:
                 await work(uow)
 
-    def run(work, *, warns=False):
-        asyncio.run(main(work))
-        assert len(logged(caplog, "rollback")) == warns
+    def run(work, *, raises=False):
+        with pytest.raises(MeshStorageError, match="nothing was committed") if raises else nullcontext():
+            asyncio.run(main(work))
         return stored(storage)
 
     return run
@@ -143,7 +142,7 @@ each_bulk_error = pytest.mark.parametrize("method", BULK_ERRORS)
 
 @each_block
 @pytest.mark.parametrize("close", CLOSES)
-def test_closing_the_session_keeps_the_writes_of_a_savepoint_and_warns_in_begin_nested(run, kind, close):
+def test_closing_the_session_keeps_the_writes_of_a_savepoint_and_raises_after_begin_nested(run, kind, close):
     async def work(uow):
         await put(uow, "order")
         async with block(uow, kind):
@@ -151,12 +150,10 @@ def test_closing_the_session_keeps_the_writes_of_a_savepoint_and_warns_in_begin_
             await put(uow, "receipt")
             await call(uow, CLOSES[close])
 
-    assert run(work, warns=kind == "begin_nested") == (
-        {"order", "item", "receipt"} if kind == "savepoint" else {"order"}
-    )
+    assert run(work, raises=kind == "begin_nested") == ({"order", "item", "receipt"} if kind == "savepoint" else set())
 
 
-def test_helper_that_commits_and_closes_in_a_savepoint_does_not_lose_its_row(run):
+def test_helper_that_commits_and_closes_in_a_savepoint_raises(run):
     def save(session):
         with session:
             session.add(Item(key="item"))
@@ -164,14 +161,15 @@ def test_helper_that_commits_and_closes_in_a_savepoint_does_not_lose_its_row(run
 
     async def work(uow):
         async with block(uow, "savepoint"):
-            await call(uow, save)
+            with pytest.raises(MeshStorageError, match="inside a savepoint"):
+                await call(uow, save)
             await put(uow, "receipt")
 
-    assert run(work) == {"item", "receipt"}
+    assert run(work) == {"receipt"}
 
 
 @each_block
-def test_closing_the_session_after_a_failed_statement_warns_of_earlier_writes(run, kind):
+def test_closing_the_session_after_a_failed_statement_fails_the_commit_of_earlier_writes(run, kind):
     async def work(uow):
         async with block(uow, kind):
             await (put(uow, "item") if kind == "begin_nested" else call(uow, flush("item")))
@@ -179,10 +177,10 @@ def test_closing_the_session_after_a_failed_statement_warns_of_earlier_writes(ru
                 async with entered(uow.session) as session:
                     await done(session.execute(insert(Item).values(TAKEN)))
 
-    assert run(work, warns=True) == set()
+    assert run(work, raises=True) == set()
 
 
-def test_closing_the_session_warns_of_what_followed_a_committed_begin_nested(run):
+def test_closing_the_session_keeps_what_followed_a_committed_begin_nested(run):
     def save(session):  # In a plain Session, `commit` ends the savepoint.
         session.begin_nested()
         session.add(Item(key="item"))
@@ -193,10 +191,10 @@ def test_closing_the_session_warns_of_what_followed_a_committed_begin_nested(run
         await put(uow, "receipt")
         await done(uow.session.close())
 
-    assert run(work, warns=True) == set()
+    assert run(work) == {"item", "receipt"}
 
 
-def test_begin_nested_that_raises_after_closing_the_session_warns(run):
+def test_begin_nested_that_raises_after_closing_the_session_fails_the_commit(run):
     async def work(uow):
         await put(uow, "order")
         with suppress(AbandonError):
@@ -206,7 +204,7 @@ def test_begin_nested_that_raises_after_closing_the_session_warns(run):
                 await put(uow, "receipt")
                 raise AbandonError
 
-    assert run(work, warns=True) == {"order", "receipt"}
+    assert run(work, raises=True) == set()
 
 
 def test_consumer_does_not_acknowledge_a_batch_without_its_rows(storage):
@@ -229,7 +227,7 @@ def test_consumer_does_not_acknowledge_a_batch_without_its_rows(storage):
 
 
 @pytest.mark.parametrize("bind", ["get_bind", "connection"])
-def test_failed_flush_of_a_second_session_warns_of_earlier_writes(run, bind):
+def test_failed_flush_of_a_second_session_fails_the_commit_of_earlier_writes(run, bind):
     def add_unless_stored(session):
         with Session(getattr(session, bind)()) as second, suppress(IntegrityError):
             second.add(Item(**TAKEN))
@@ -240,7 +238,7 @@ def test_failed_flush_of_a_second_session_warns_of_earlier_writes(run, bind):
         await call(uow, add_unless_stored)
         await put(uow, "receipt")
 
-    assert run(work, warns=True) == {"receipt"}
+    assert run(work, raises=True) == set()
 
 
 # Replacing a row
@@ -272,7 +270,7 @@ def test_node_that_a_repository_adds_in_place_of_a_deleted_one_is_stored(run, st
 # Programs that lose nothing by accident
 
 
-def test_ordinary_rollbacks_and_closes_log_nothing(run, caplog):
+def test_ordinary_rollbacks_and_closes_do_not_fail_the_commit(run):
     async def work(uow):
         await put(uow, "undone")
         await call(uow, read)
@@ -285,7 +283,6 @@ def test_ordinary_rollbacks_and_closes_log_nothing(run, caplog):
         await call(uow, read_and_close)
 
     assert run(work) == {"order"}
-    assert not [record for record in caplog.records if getattr(record, "event", None) == "rollback"]
 
 
 def test_close_outside_a_savepoint_keeps_flushed_rows_and_discards_pending_ones(run):
@@ -326,7 +323,7 @@ def test_error_may_leave_with_session_and_its_savepoint(run, kind, how):
         await call(uow, flush("item"))
 
     # When the session closes, it cannot know that the error will also leave the block of `begin_nested`.
-    assert run(work, warns=kind == "begin_nested") == {"order", "item"}
+    assert run(work, raises=kind == "begin_nested") == ({"order", "item"} if kind == "savepoint" else set())
 
 
 @each_block
@@ -353,7 +350,7 @@ def test_error_of_with_session_may_be_caught_in_a_savepoint_without_writes(run, 
         ("return", True),
     ],
 )
-def test_close_discards_a_begin_nested_that_was_not_committed(run, ending, in_savepoint):
+def test_close_of_a_begin_nested_that_was_not_committed_fails_the_commit(run, ending, in_savepoint):
     def save(session):
         with suppress(AbandonError, IntegrityError), session:
             savepoint = session.begin_nested()
@@ -371,7 +368,7 @@ def test_close_discards_a_begin_nested_that_was_not_committed(run, ending, in_sa
             await call(uow, save)
         await put(uow, "receipt")
 
-    assert run(work, warns=ending != "commit") == {"order", "receipt"} | ({"item"} if ending == "commit" else set())
+    assert run(work, raises=ending != "commit") == ({"order", "item", "receipt"} if ending == "commit" else set())
 
 
 @each_block
@@ -390,11 +387,11 @@ def test_session_may_begin_after_it_was_closed_in_a_savepoint(run, kind):
 
 def test_begin_block_without_writes_may_raise_after_closing_the_session(run):
     async def work(uow):
-        await put(uow, "order")
         with suppress(AbandonError):
             async with block(uow, "begin"):
                 await call(uow, read_and_close)
                 raise AbandonError
+        await put(uow, "order")
 
     assert run(work) == {"order"}
 
@@ -619,18 +616,16 @@ def test_second_session_may_write_and_use_its_own_savepoint(run):
     assert run(work) == {"order", "item"}
 
 
-@pytest.mark.parametrize("tracks", [False, True])
-def test_duplicate_that_is_skipped_logs_nothing(storage, caplog, tracks):
-    with storage.begin(track_changes=tracks) as uow:
+def test_duplicate_that_is_skipped_does_not_fail_the_commit(storage):
+    with storage.begin() as uow:
         uow.state.put("order", b"")
         with suppress(IntegrityError), uow.savepoint(), uow.session as session:
             session.add(Item(key="taken"))
             session.flush()
     assert storage.state.find("order")
-    assert logged(caplog, "rollback") == []
 
 
-def test_rollback_after_a_commit_of_the_connection_logs_nothing(storage, caplog):
+def test_rollback_after_a_commit_of_the_connection_does_not_fail_the_commit(storage):
     with storage.begin() as uow:
         connection = uow.session.connection()
         for key in ("first", "taken", "last"):
@@ -640,7 +635,6 @@ def test_rollback_after_a_commit_of_the_connection_logs_nothing(storage, caplog)
             except IntegrityError:
                 connection.rollback()
     assert stored(storage) == {"first", "last"}
-    assert logged(caplog, "rollback") == []
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -666,7 +660,7 @@ def test_session_may_be_used_again_after_it_was_closed_in_a_savepoint(run):
     assert run(work) == {"renamed"}
 
 
-def test_rollback_with_an_open_begin_nested_causes_no_later_warning(run):
+def test_rollback_with_an_open_begin_nested_does_not_fail_the_next_commit(run):
     async def work(uow):
         await put(uow, "undone")
         await call(uow, lambda session: session.begin_nested())
@@ -739,9 +733,9 @@ class Finishing:
         super().close()
 
 
-class Committing(Session):
+class Exiting(Session):
     def __exit__(self, *_):
-        self.commit()
+        self.flush()
         super().close()
 
 
@@ -750,7 +744,7 @@ class Typed(Finishing, Generic[TypeVar("T")], Session):  # noqa: PYI059 - this o
         self.finish()
 
 
-@pytest.mark.parametrize("base", [Committing, Typed])
+@pytest.mark.parametrize("base", [Exiting, Typed])
 def test_inherited_method_that_calls_super_close_keeps_the_writes_of_a_savepoint(opened, storage, base):
     with MeshStorage.open(opened[1], session_class=sessionmaker(class_=base)) as custom, custom.begin() as uow:
         with uow.savepoint(), uow.session as session:

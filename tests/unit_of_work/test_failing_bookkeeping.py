@@ -104,7 +104,7 @@ class Attempt:
         uow = self.uow
         self.host.name = "new"
         self.host.disks = [Disk()]
-        if self.mode.endswith("unflushed"):  # The unit of work has no connection yet.
+        if self.mode == "unflushed":  # The unit of work has no connection yet.
             uow.session.add_all([self.node, self.host])
             return
         uow.state.put("work", b"1")
@@ -197,13 +197,12 @@ CASES = [
     *(
         (ending, mode)
         for ending in ["rollback", "session_rollback", "error", "rejected_commit", "commit", *SAVEPOINTS]
-        for mode in ["default", "session", "tracked"]
+        for mode in ["repositories", "session"]
     ),
     ("released_savepoint", "session"),
-    ("released_savepoint", "tracked"),
+    ("released_savepoint", "repositories"),
     ("rollback", "unflushed"),
-    ("rollback", "tracked and unflushed"),
-    ("savepoint", "tracked and unflushed"),
+    ("savepoint", "unflushed"),
 ]
 
 
@@ -234,7 +233,7 @@ def find_problem(storage, raw, ending, mode, injector):
     host = storage.repository(Host).get(1, load=[Host.disks])
     error = None
     try:
-        with storage.unit_of_work(track_changes=mode.startswith("tracked")) as uow:
+        with storage.unit_of_work() as uow:
             getattr(Attempt(uow, mode, host, injector), ending)()
     except (Exception, Interrupt) as caught:  # noqa: BLE001 - the stored rows must agree with any error
         error = caught

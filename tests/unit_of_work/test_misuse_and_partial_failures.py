@@ -42,6 +42,11 @@ def flush_too_long(uow: UnitOfWork) -> None:
     uow.session.flush()
 
 
+def flush_duplicate(uow: UnitOfWork) -> None:
+    uow.session.add(StateEntry(key="before", value=b""))
+    uow.session.flush()
+
+
 def divide_by_zero(uow: UnitOfWork) -> None:
     uow.session.execute(text("SELECT 1 / 0"))
 
@@ -50,20 +55,20 @@ def test_failed_flush_prevents_commit_until_rollback(storage: MeshStorage) -> No
     with pytest.raises(MeshStorageError), storage.begin() as uow:
         uow.state.put("before", b"")
         with pytest.raises(DBAPIError):
-            flush_too_long(uow)
+            flush_duplicate(uow)
         uow.state.put("after", b"")
     assert stored(storage) == []
     with storage.begin() as uow:
         uow.state.put("before", b"")
         with pytest.raises(DBAPIError):
-            flush_too_long(uow)
+            flush_duplicate(uow)
         uow.rollback()
         uow.session.add(StateEntry(key="session", value=b""))
         uow.state.put("repository", b"")
     assert stored(storage) == ["repository", "session"]
 
 
-@pytest.mark.parametrize("fail", [flush_too_long, add_too_long, divide_by_zero])
+@pytest.mark.parametrize("fail", [flush_duplicate, flush_too_long, add_too_long, divide_by_zero])
 def test_session_error_in_savepoint_rolls_back_only_that_savepoint(storage: MeshStorage, fail: Work) -> None:
     with storage.begin() as uow:
         uow.state.put("before", b"")

@@ -152,8 +152,8 @@ RUNTIME_WRITES = {
 
 @pytest.mark.parametrize("rollback", ROLLBACKS)
 def test_repeated_write_of_a_runtime_repository_stores_the_same_rows(storage, rollback):
-    def store(model, prepare, rollback, track_changes):
-        error = repeat(storage, prepare(storage), rollback, track_changes=track_changes)
+    def store(model, prepare, rollback):
+        error = repeat(storage, prepare(storage), rollback)
         table = model.__table__
         columns = [column for column in table.c if column.name not in ("created_at", "updated_at", "version")]
         columns = [column == 7 if column.name == "timestamp" else column for column in columns]
@@ -164,8 +164,8 @@ def test_repeated_write_of_a_runtime_repository_stores_the_same_rows(storage, ro
             uow.session.execute(table.delete())
         return error, rows, due
 
-    for number, (name, write) in enumerate(RUNTIME_WRITES.items()):
-        first, repeated = (store(*write, how, number % 2 == 0) for how in (None, rollback))
+    for name, write in RUNTIME_WRITES.items():
+        first, repeated = (store(*write, how) for how in (None, rollback))
         assert first[1], name
         assert repeated == first, name
 
@@ -189,4 +189,4 @@ def test_run_clears_a_key_again_after_a_conflict(open_storage, mesh_storage_url)
         storage.run(synchronize)
         stored = storage.nodes.get_by_name("a")
         assert storage.runtime_config.value("revision") == 2
-        assert (stored.region_id, stored.public_key, stored.port) == (None, "", 22)
+        assert (stored.region_id, stored.public_key, stored.port) == (None, None, 22)

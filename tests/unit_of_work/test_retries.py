@@ -138,7 +138,7 @@ def test_run_retries_serialization_failure_even_if_session_error_was_caught(
         read = uow.session.scalars(select(Node)).one()
         if len(attempts) == 1:
             with storage.begin() as other:
-                other.nodes.update(node)
+                other.nodes.get(node.id).port = 1
         read.port = 7
         try:
             uow.session.flush()
@@ -202,24 +202,23 @@ def test_run_retries_create_only_put_after_repeated_conflicts(storage: MeshStora
     assert found == [None] * 4
 
 
-def test_run_safely_repeats_update_after_commit_response_is_lost(
+def test_run_stores_an_update_once_and_reports_unknown_if_the_commit_response_is_lost(
     storage: MeshStorage, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server commits the first attempt, but the client never receives the response."""
-    commit, commit_async = Transaction._commit, AsyncTransaction._commit
     attempts: list[object] = []
 
     def commit_and_lose(transaction: Any) -> None:
-        commit(transaction)
-        if len(attempts) == 1:
-            transaction.connection.close()
-            raise psycopg.OperationalError("connection lost")
+        transaction.connection.send_commit(b"COMMIT")
+        monkeypatch.undo()
+        transaction.connection.close()
+        raise psycopg.OperationalError("connection lost")
 
     async def commit_async_and_lose(transaction: Any) -> None:
-        await commit_async(transaction)
-        if len(attempts) == 1:
-            await transaction.connection.close()
-            raise psycopg.OperationalError("connection lost")
+        await transaction.connection.send_commit(b"COMMIT")
+        monkeypatch.undo()
+        await transaction.connection.close()
+        raise psycopg.OperationalError("connection lost")
 
     def work(uow: UnitOfWork) -> None:
         attempts.append(node.row_version)
@@ -228,11 +227,12 @@ def test_run_safely_repeats_update_after_commit_response_is_lost(
     monkeypatch.setattr(Transaction, "_commit", commit_and_lose)
     monkeypatch.setattr(AsyncTransaction, "_commit", commit_async_and_lose)
     node.port = 7
-    storage.run(work)
-    assert len(attempts) == 2
-    with storage.begin(read_only=True) as uow:
-        stored = uow.nodes.get(node.id)
-    assert (stored.port, stored.row_version) == (7, node.row_version)
+    with pytest.raises(ConflictError) as error:
+        storage.run(work)
+    assert len(attempts) > 1
+    assert error.value.committed == "unknown"
+    stored = storage.nodes.get(node.id)
+    assert (stored.port, stored.row_version) == (7, node.row_version + 1)
 
 
 def test_run_retry_rejects_generator_exhausted_by_earlier_attempt(storage: MeshStorage) -> None:
@@ -290,7 +290,7 @@ def test_run_stops_after_two_attempts_on_permanent_version_conflict(
         write(uow, node)
 
     with storage.begin() as uow:
-        uow.nodes.update(uow.nodes.get(node.id))
+        uow.nodes.get(node.id).port = 1
     node.port = 7
     with pytest.raises(ConflictError) as error:
         storage.run(work, within=60)
@@ -298,21 +298,19 @@ def test_run_stops_after_two_attempts_on_permanent_version_conflict(
     assert not error.value.retryable
 
 
-def test_set_join_key_does_not_make_later_mesh_update_conflict(storage: MeshStorage) -> None:
+def test_set_join_key_outdates_only_the_meshes_outside_its_unit_of_work(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         mesh = uow.meshes.add(Mesh(name="m", allow_join=True))
     with storage.begin() as uow:
         uow.meshes.set_join_key(mesh.id, "key")
-    mesh.description = "changed"
-    with storage.begin() as uow:
-        uow.meshes.update(mesh)
-        uow.meshes.set_join_key(mesh.id, "other")
-        theirs = uow.meshes.get(mesh.id)
-        theirs.status = "STATUS_ACTIVE"
-        uow.meshes.update(theirs)
-    mesh.description = "changed again"
+    mesh.description = "outdated"
     with pytest.raises(ConflictError), storage.begin() as uow:
         uow.meshes.update(mesh)
+    with storage.begin() as uow:
+        own = uow.meshes.get(mesh.id)
+        uow.meshes.set_join_key(mesh.id, "other")
+        own.description = "changed"
+        uow.meshes.update(own)
     with storage.begin(read_only=True) as uow:
         assert (uow.meshes.get(mesh.id).description, uow.meshes.admits(mesh.id, "other")) == ("changed", True)
 

@@ -1,6 +1,5 @@
 """Work on write-only and dynamic collections, and on orphans, is rolled back and repeated as in a plain Session."""
 
-from collections import Counter
 from contextlib import suppress
 from functools import cache
 from types import SimpleNamespace
@@ -11,10 +10,9 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from mesh_storage import AlreadyExistsError, InvalidInputError, SerializationError
-from mesh_storage._util import call_sites
 from tests.support import both_apis
 from tests.support.app_migrations import migrate
-from tests.support.helpers import Undo, logged, trigger
+from tests.support.helpers import Undo, trigger
 
 SAMPLE = """
     DELETE FROM audits; DELETE FROM readings; DELETE FROM disks; DELETE FROM hosts;
@@ -92,8 +90,7 @@ def opened(request, url):
 
 
 @pytest.fixture
-def storage(opened, raw, monkeypatch):
-    monkeypatch.setattr(call_sites, "_reported", Counter())
+def storage(opened, raw):
     raw.execute(SAMPLE)
     return opened
 
@@ -151,7 +148,7 @@ def repeat(storage, work, rollback, *, times=1):
         for _ in range(times):
             work(uow)
 
-    storage.run(attempt, track_changes=track_changes)
+    storage.run(attempt)
 
 
 def read_host(source, models, key=-1):
@@ -203,27 +200,29 @@ REMOVALS = [remove_child, replace_with_own_reads, replace_with_new_reads]
 @pytest.mark.parametrize("origin", ["inside", "outside"])
 @pytest.mark.parametrize("edit", ADDITIONS + REMOVALS)
 def test_rolled_back_and_repeated_work_stores_the_rows_of_a_plain_session(
-    storage, engine, raw, models, edit, origin, rollback, caplog
+    storage, engine, raw, models, edit, origin, rollback
 ):
     def store(target, origin, **options):
         raw.execute(SAMPLE)
         outside = read_host(storage, models) if origin == "outside" else None
-        repeat(target, lambda uow: edit(uow, models, outside or read_host(uow, models)), rollback, **options)
+
+        def work(uow):
+            # Under asyncio, an object that `uow.rollback()` has expired must be read again.
+            is_usable = outside is not None and not (sa.inspect(outside).persistent and rollback == "rollback")
+            edit(uow, models, outside if is_usable else read_host(uow, models))
+
+        repeat(target, work, rollback, **options)
         return list_disks(raw), list_readings(raw)
 
     for times in (0, 1):
         # A Session refuses a second read of a row, so its host always comes from inside.
         expected = store(PlainStorage(engine), "inside", times=times)
         assert store(storage, origin, times=times) == expected
-        assert logged(caplog, "kept_edit") == []
-        # Without tracking, the parent is detached. It keeps the children of each attempt, and `add` stores all of them.
-        if edit in REMOVALS or (origin == "inside" and edit is not add_children_in_turn):
-            assert store(storage, origin, times=times, track_changes=False) == expected
 
 
 @pytest.mark.parametrize("rollback", ["rollback", "savepoint", "retry"])
 @pytest.mark.parametrize("edit", ["add", "remove", "move"])
-def test_collection_keeps_its_changes_from_before_the_work(storage, raw, models, edit, rollback, caplog):
+def test_collection_keeps_its_changes_from_before_the_work(storage, raw, models, edit, rollback):
     key = -2 if edit == "move" else -1
     host = read_host(storage, models, key)
     stored = storage.repository(models.Reading).get(-1, load=[models.Reading.host] if edit == "move" else [])
@@ -239,7 +238,6 @@ def test_collection_keeps_its_changes_from_before_the_work(storage, raw, models,
     repeat(storage, work, rollback)
     values = {"add": [1, 2, 3], "remove": [2], "move": [1, 2]}[edit]
     assert list_readings(raw) == [(value, key) for value in values]
-    assert logged(caplog, "kept_edit") == []
 
 
 @pytest.mark.parametrize("rollback", ["rollback", "savepoint", "retry"])
@@ -259,9 +257,7 @@ def test_child_without_a_backref_keeps_its_parent_if_the_flush_fails_before_it(s
     host.name = "new"
     conflict = "IF nextval('calls') = 1 THEN RAISE serialization_failure; END IF; RETURN NULL;"
     with trigger(raw, conflict, "TRIGGER conflict AFTER UPDATE ON hosts"):
-        storage.run(
-            lambda uow: uow.repository(models.Audit).add(models.Audit(host=host, reading=reading))
-        )
+        storage.run(lambda uow: uow.repository(models.Audit).add(models.Audit(host=host, reading=reading)))
     assert list_readings(raw) == [(1, -1), (2, -1)]
 
 
@@ -278,7 +274,7 @@ def test_retry_stores_one_child_that_it_constructs_without_a_backref(storage, ra
     assert list_readings(raw) == [(1, -1), (2, -1)]
 
 
-def test_child_that_the_work_only_appends_is_reported(storage, raw, models, caplog):
+def test_child_that_the_work_only_appends_is_stored_once(storage, raw, models):
     host = read_host(storage, models)
 
     def work(uow):
@@ -287,16 +283,18 @@ def test_child_that_the_work_only_appends_is_reported(storage, raw, models, capl
         add_child(uow, models, host)
 
     repeat(storage, work, "retry")
-    assert [value for value, _ in list_readings(raw)] == [1, 2, 2, 9, 9, 9]
-    assert len(logged(caplog, "kept_edit")) == 1
+    assert [value for value, _ in list_readings(raw)] == [1, 2, 2, 9]
 
 
 def test_savepoint_reports_a_duplicate_child_of_a_detached_parent(storage, raw, models):
     host = read_host(storage, models)
-    with storage.begin() as uow:
+
+    def work(uow):
         with pytest.raises(AlreadyExistsError), uow.savepoint():
             uow.repository(models.Reading).add(models.Reading(id=-1, value=5, host=host))
         add_child(uow, models, host)
+
+    storage.run(work)
     assert list_readings(raw) == [(1, -1), (2, -1)]
 
 
@@ -321,14 +319,17 @@ def test_block_keeps_its_error_after_the_session_has_deleted_an_updated_object(s
     assert storage.repository(models.Host).count() == 2
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_update_after_a_failed_block_keeps_the_parent_of_the_children(storage, raw, models, track_changes):
+def test_update_after_a_failed_block_keeps_the_parent_of_the_children(storage, raw, models):
     host = read_host(storage, models)
-    with suppress(Undo), storage.begin(track_changes=track_changes) as uow:
+
+    def work(uow):
         replace_with_new_reads(uow, models, host)
         raise Undo
+
+    with suppress(Undo):
+        storage.run(work)
     storage.repository(models.Host).update(host)
-    assert list_disks(raw) == [(8, -1)]
+    assert list_disks(raw) == [(1, -1), (8, -1)]
 
 
 @pytest.mark.filterwarnings("ignore:Object of type <Host> not in session")
@@ -353,11 +354,30 @@ def test_retry_stores_the_move_of_a_detached_child(storage, raw, has_backref, ro
     assert list_disks(raw) == [(1, -1), (8, -2)]
 
 
-def test_rollback_keeps_a_foreign_key_that_the_caller_has_assigned(storage, raw, models):
+def test_rollback_discards_a_foreign_key_that_the_block_has_assigned(storage, raw, models):
     disk = storage.repository(models.Disk).get(-8)
     with suppress(Undo), storage.begin() as uow:
         uow.repository(models.Audit).add(models.Audit(disk=disk))
         disk.host_id = -2
         raise Undo
-    storage.repository(models.Disk).update(disk)
-    assert list_disks(raw) == [(1, -1), (8, -2)]
+    assert storage.repository(models.Disk).update(disk).host_id == -1
+    assert list_disks(raw) == [(1, -1), (8, -1)]
+
+
+@pytest.mark.parametrize("has_backref", [True, False])
+def test_child_that_only_a_failed_attempt_removes_is_no_orphan(storage, raw, has_backref):
+    models = define_models("write_only", has_backref=has_backref)
+    host = read_host(storage, models)
+    disk = min(host.disks, key=lambda disk: disk.size)
+    errors = [SerializationError()]
+
+    def work(uow):
+        if errors:
+            host.disks.remove(disk)
+            uow.repository(models.Host).update(host)
+            raise errors.pop()
+        disk.size = 2
+        uow.repository(models.Host).update(host)
+
+    storage.run(work)
+    assert list_disks(raw) == [(2, -1), (8, -1)]

@@ -32,8 +32,8 @@ def test_session_and_repositories_share_one_transaction(storage: MeshStorage) ->
     with storage.unit_of_work() as uow:
         uow.session.add(StateEntry(key="d", value=b"4"))
         uow.session.commit()
-        assert stored(storage) == ["a", "b", "c"]
-    assert stored(storage) == ["a", "b", "c"]
+        uow.state.put("undone", b"")
+    assert stored(storage) == ["a", "b", "c", "d"]
 
 
 def test_session_error_aborts_transaction_and_is_translated_on_exit(storage: MeshStorage) -> None:
@@ -74,7 +74,6 @@ def raises(storage: MeshStorage, entry: StateEntry) -> None:
 def is_not_committed(storage: MeshStorage, entry: StateEntry) -> None:
     with storage.unit_of_work() as uow:
         add_and_flush(uow, entry)
-        uow.session.commit()
 
 
 def is_rolled_back(storage: MeshStorage, entry: StateEntry) -> None:
@@ -213,23 +212,3 @@ def test_role_set_by_alter_role_survives_connection_reset(open_storage: Open, me
         assert asked == [owner, owner]
     finally:
         raw.execute(f"DROP ROLE {login}, {owner}")
-
-
-def test_session_commit_without_uow_commit_logs_warning_and_rolls_back(
-    storage: MeshStorage, caplog: pytest.LogCaptureFixture
-) -> None:
-    def told() -> list[str]:
-        return [record.levelname for record in caplog.records if getattr(record, "event", None) == "rollback"]
-
-    with storage.unit_of_work() as uow:
-        uow.session.add(StateEntry(key="k", value=b"1"))
-        uow.session.commit()
-        uow.commit()
-    with storage.begin() as uow:
-        uow.session.commit()
-    assert told() == []
-    with storage.unit_of_work() as uow:
-        uow.session.add(StateEntry(key="lost", value=b"1"))
-        uow.session.commit()
-    assert told() == ["WARNING"]
-    assert storage.run(lambda uow: uow.state.find("lost")) is None

@@ -73,11 +73,11 @@ def test_session_object_is_refreshed_after_repository_updates_its_row(storage: M
     assert (read.port, read.description) == (9000, "both")
 
 
-def test_repository_delete_detaches_matching_session_object(storage: MeshStorage, key: str) -> None:
+def test_repository_delete_marks_the_session_object_as_deleted(storage: MeshStorage, key: str) -> None:
     with storage.begin() as uow:
         held = uow.session.get(Node, key)
         uow.nodes.delete(key)
-        assert inspect(held).detached
+        assert inspect(held).deleted
         assert uow.session.get(Node, key) is None
 
 
@@ -144,8 +144,8 @@ def test_no_autoflush_hides_pending_session_changes_from_repositories(storage: M
         assert found is not None
         with unwrapped(uow.session).no_autoflush:
             found.port = 9000
-            assert uow.nodes.get(key).port == 8443
-        assert uow.nodes.get(key).port == 9000
+            assert uow.nodes.count(Node.port == 9000) == 0
+        assert uow.nodes.count(Node.port == 9000) == 1
 
 
 def test_read_only_repository_reads_do_not_flush_modified_objects(storage: MeshStorage, key: str) -> None:
@@ -153,7 +153,7 @@ def test_read_only_repository_reads_do_not_flush_modified_objects(storage: MeshS
         found = uow.session.get(Node, key)
         assert found is not None
         found.port = 9000
-        assert uow.nodes.get(key).port == 8443
+        assert uow.nodes.count(Node.port == 9000) == 0
         with pytest.raises(InvalidInputError, match="read-only"):
             uow.session.flush()
 

@@ -11,8 +11,6 @@ from mesh_storage import MeshStorage
 from tests.support.both_apis import opener
 from tests.support.helpers import listening
 
-each_mode = pytest.mark.parametrize("tracks", [False, True], ids=["default", "tracked"])
-
 
 class Base(DeclarativeBase):
     id = mapped_column(sa.Integer, primary_key=True, sort_order=-1)
@@ -67,12 +65,11 @@ def run_on(session, work):
     return session.run_sync(work) if hasattr(session, "run_sync") else work(session)
 
 
-@each_mode
 @pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("is_eager", [False, True], ids=["lazy", "eager"])
 @pytest.mark.parametrize("is_held", [False, True], ids=["read after the commit", "held across the commit"])
 @pytest.mark.parametrize("edit", ["set", "clear", "move", "delete devices", "delete rack"])
-def test_edit_sends_no_more_statements_than_a_session(storage, engine, raw, edit, is_held, is_eager, count, tracks):
+def test_edit_sends_no_more_statements_than_a_session(storage, engine, raw, edit, is_held, is_eager, count):
     def read(session):
         racks = sa.select(Rack).order_by(Rack.id).options(selectinload(Rack.devices))
         devices = sa.select(Device).options(*[selectinload(Device.readings)] * is_eager)
@@ -100,21 +97,20 @@ def test_edit_sends_no_more_statements_than_a_session(storage, engine, raw, edit
 
     with Session(engine) as session:
         limit, expected = measure(session, session.commit)
-    with storage.unit_of_work(track_changes=tracks) as uow:
+    with storage.unit_of_work() as uow:
         sent, rows = measure(uow.session, uow.commit)
     checks_for_moved_children = 0
     if edit.startswith("delete"):  # Each flush has one check. A lazy load in a loop flushes the preceding deletion.
         checks_for_moved_children = count if edit == "delete devices" and not (is_eager or is_held) else 1
-    elif edit == "clear" and tracks and is_held and is_eager:  # Tracking reloads the readings from before the commit.
+    elif edit == "clear" and is_held and is_eager:  # The readings from before the commit are read again.
         checks_for_moved_children = 1
     assert rows == expected
     assert 0 < sent <= limit + checks_for_moved_children
 
 
-@each_mode
-def test_leaving_an_optional_parent_does_not_make_a_collection_outdated(storage, raw, tracks):
+def test_leaving_an_optional_parent_does_not_make_a_collection_outdated(storage, raw):
     fill(raw, 2)
-    with storage.begin(track_changes=tracks) as uow:
+    with storage.begin() as uow:
         rack = uow.session.get(Rack, 1, options=[selectinload(Rack.devices)])
         device = uow.session.get(Device, 1)
         uow.commit()

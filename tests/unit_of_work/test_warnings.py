@@ -29,6 +29,7 @@ def test_each_mistake_is_logged_once_per_call_site(storage, caplog):
         with storage.begin():
             storage.state.put("direct", b"")
         with storage.unit_of_work() as uow:
+            uow.state.put("kept", b"")
             storage.state.put("direct", b"")
             uow.commit()
         storage.messages.purge(3600)

@@ -60,20 +60,15 @@ MAPPINGS = {
     "text in the join": {"condition": "steps.zone = 0"},
     "unqualified text": {"condition": "zone = 0"},
 }
-# Tracking reloads a collection with a join and an IN for tuples, in which SQLAlchemy cannot use these mappings.
-UNTRACKED = {"composite and encoded", "unqualified text"}
-CASES = [(mapping, False) for mapping in MAPPINGS] + [
-    (mapping, True) for mapping in MAPPINGS if mapping not in UNTRACKED
-]
 
 
 @pytest.mark.parametrize("moves", [False, True], ids=["unmoved", "moved"])
-@pytest.mark.parametrize(("mapping", "tracks"), CASES)
-def test_deletion_after_a_commit_spares_only_moved_children(storage, url, raw, mapping, moves, tracks):
+@pytest.mark.parametrize("mapping", MAPPINGS)
+def test_deletion_after_a_commit_spares_only_moved_children(storage, url, raw, mapping, moves):
     job_class, step_class = define_models(**MAPPINGS[mapping])
     create_tables(job_class.metadata, url, raw)
     job = job_class(steps=[step_class(name="first"), step_class(name="second")])
-    with storage.begin(track_changes=tracks) as uow:
+    with storage.begin() as uow:
         uow.session.add_all([job, job_class(name="other")])
         uow.commit()
         if moves:

@@ -1,4 +1,4 @@
-"""Objects that the caller passes to a tracked unit of work, and their state after a rollback."""
+"""Objects that the caller passes to a unit of work, and their state after a rollback."""
 
 from __future__ import annotations
 

@@ -33,15 +33,14 @@ def listen(request):
     return register
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
 @pytest.mark.parametrize("target", ["class", "instance"])
-def test_tenant_outlasts_a_savepoint_that_fails_first(storage, listen, track_changes, target):
+def test_tenant_outlasts_a_savepoint_that_fails_first(storage, listen, target):
     def select_tenant(_session, _transaction, connection):
         connection.exec_driver_sql("SET LOCAL app.tenant = 'red'")
 
     if target == "class":
         listen(Session, "after_begin", select_tenant)
-    with storage.begin(track_changes=track_changes) as uow:
+    with storage.begin() as uow:
         with suppress(Undo), uow.savepoint():
             if target == "instance":
                 sa.event.listen(
@@ -52,13 +51,12 @@ def test_tenant_outlasts_a_savepoint_that_fails_first(storage, listen, track_cha
         assert uow.session.scalar(sa.text("SHOW app.tenant")) == "red"
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_first_savepoint_may_select_the_tenant(storage, listen, track_changes):
+def test_first_savepoint_may_select_the_tenant(storage, listen):
     def select_tenant(session, _transaction, connection):
         connection.execute(sa.select(sa.func.set_config("app.tenant", session.info["tenant"], True)))
 
     listen(Session, "after_begin", select_tenant)
-    with storage.begin(track_changes=track_changes) as uow:
+    with storage.begin() as uow:
         with suppress(Undo), uow.savepoint():
             uow.session.info["tenant"] = "red"
             uow.repository(Site).get(1)
@@ -66,10 +64,9 @@ def test_first_savepoint_may_select_the_tenant(storage, listen, track_changes):
         assert uow.session.scalar(sa.text("SHOW app.tenant")) == "red"
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_runtime_repository_keeps_the_role_after_a_savepoint_that_fails_first(storage, listen, track_changes):
+def test_runtime_repository_keeps_the_role_after_a_savepoint_that_fails_first(storage, listen):
     listen(Session, "after_begin", lambda *event: event[2].exec_driver_sql("SET LOCAL ROLE pg_read_all_data"))
-    with storage.unit_of_work(track_changes=track_changes) as uow:
+    with storage.unit_of_work() as uow:
         with suppress(Undo), uow.savepoint():
             uow.repository(Site).get(1)
             raise Undo
@@ -78,9 +75,8 @@ def test_runtime_repository_keeps_the_role_after_a_savepoint_that_fails_first(st
     assert raised.value.sqlstate == "42501"
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
 @pytest.mark.parametrize("selected", ["only inside", "inside, after a write", "afterward"])
-def test_failed_savepoint_undoes_its_writes_but_not_the_tenant(storage, listen, track_changes, selected):
+def test_failed_savepoint_undoes_its_writes_but_not_the_tenant(storage, listen, selected):
     tenants = []
 
     def select_tenant(_session, _transaction, connection):
@@ -88,7 +84,7 @@ def test_failed_savepoint_undoes_its_writes_but_not_the_tenant(storage, listen, 
             connection.exec_driver_sql(f"SET LOCAL app.tenant = '{tenant}'")
 
     listen(Session, "after_begin", select_tenant)
-    with storage.begin(track_changes=track_changes) as uow:
+    with storage.begin() as uow:
         with suppress(Undo), uow.savepoint():
             if selected != "only inside":
                 uow.state.put("before", b"")
@@ -146,22 +142,11 @@ def test_before_commit_sees_an_in_place_change(storage, listen):
     assert report.changed is not None
 
 
-def test_warning_neither_fails_a_commit_nor_calls_its_listeners(storage, listen, caplog):
-    commits = []
-    listen(Session, "after_commit", commits.append)
-    with storage.begin() as uow:
-        uow.repository(Site).get(1).name = "lost"
-        uow.session.add(Site(id=9))
-        listen(Session, "do_orm_execute", fail)
-    assert len(commits) == 1
-    assert "Site.name" in caplog.text
-
-
 CALLS = {
     "run": lambda storage: storage.run(lambda uow: uow.repository(Site).delete(1)),
     "direct": lambda storage: storage.repository(Site).delete(1),
     "flush": lambda storage: storage.run(lambda uow: uow.session.add(Site(id=9))),
-    "tracked": lambda storage: storage.run(lambda uow: uow.repository(Site).add(Site(id=9))),
+    "add": lambda storage: storage.run(lambda uow: uow.repository(Site).add(Site(id=9))),
 }
 
 

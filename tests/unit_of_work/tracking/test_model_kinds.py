@@ -55,21 +55,23 @@ def devices(storage, url, raw):
     return storage.repository(Device)
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_object_that_was_read_through_its_base_class_can_be_pickled(storage, devices, track_changes):
+def test_object_that_was_read_through_its_base_class_can_be_pickled(storage, devices):
     devices.add(Camera(id=1, pixels=8))
-    with storage.begin(track_changes=track_changes) as uow:
+    with storage.begin() as uow:
         camera = uow.repository(Device).get(1)
     assert pickle.loads(pickle.dumps(camera)).pixels == 8  # noqa: S301
 
 
 @pytest.mark.usefixtures("devices")
 @pytest.mark.parametrize("call", ["delete", "delete_many"])
-def test_delete_after_a_commit_follows_no_cascade_by_default(storage, call):
+def test_delete_after_a_commit_can_skip_the_cascade(storage, call):
     with storage.begin() as uow:
         camera = uow.repository(Camera).add(Camera(id=1, pixels=8, lenses=[Lens()]))
         uow.commit()
-        getattr(uow.repository(Camera), call)(camera if call == "delete" else Camera.pixels == 8)
+        if call == "delete":
+            uow.repository(Camera).delete(camera, cascade=False)
+        else:
+            uow.repository(Camera).delete_many(Camera.pixels == 8)
     assert [lens.camera_id for lens in storage.repository(Lens).list()] == [None]
 
 
@@ -100,10 +102,9 @@ def test_flush_skips_flat_mutable_values_but_stores_nested_changes(storage, devi
     ]
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_in_place_change_is_stored_after_merge_without_load(storage, track_changes):
+def test_in_place_change_is_stored_after_merge_without_load(storage):
     report = storage.repository(Report).add(Report(data={"a": 1}))
-    with storage.begin(track_changes=track_changes) as uow:
+    with storage.begin() as uow:
         uow.session.merge(report, load=False).data["b"] = 2
     assert storage.repository(Report).get(report.id).data == {"a": 1, "b": 2}
 

@@ -1,4 +1,4 @@
-"""A tracked read of objects that the session already has, and their relationships after a commit."""
+"""A read of objects that the session already has, and their relationships after a commit."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import selectinload, with_loader_criteria
 
-from mesh_storage import Node
+from mesh_storage import InvalidInputError, Node
 from tests.support.helpers import Undo
 from tests.unit_of_work.tracking.models import Rack, Site, Unit
 
@@ -74,15 +74,11 @@ ADDITIONS = {
 
 
 @pytest.mark.parametrize("add", ADDITIONS.values(), ids=ADDITIONS)
-def test_collection_does_not_hide_a_row_that_a_foreign_key_has_added(storage, add):
+def test_load_shows_a_row_that_a_foreign_key_has_added(storage, add):
     with storage.unit_of_work() as uow:
-        rack = uow.repository(Rack).get(3, load=[Rack.units])
+        _held = uow.repository(Rack).get(3, load=[Rack.units])
         add(uow.repository(Unit))
         assert len(uow.repository(Rack).get(3, load=[Rack.units]).units) == 2
-    with storage.begin() as uow:
-        rack = uow.repository(Rack).get(3, load=[Rack.units])
-        add(uow.repository(Unit))
-    assert "units" in sa.inspect(rack).unloaded
 
 
 def test_collection_stays_readable_without_its_deleted_member(storage):
@@ -129,14 +125,16 @@ def test_relationships_stay_loaded_after_a_failed_savepoint(storage, node):
 
 
 @pytest.mark.parametrize("load", [Rack.units, selectinload(Rack.units)], ids=["attribute", "option"])
-def test_load_brings_the_rows_of_another_client_into_the_held_collection(storage, raw, load):
+def test_load_replaces_a_held_collection_that_another_client_has_changed(storage, raw, load):
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[load, Rack.tags])
         units = rack.units
         raw.execute("INSERT INTO units VALUES (8, '', 1)")
         uow.repository(Rack).get(1, load=[load])
-        units.append(Unit(id=9))
-    assert (list_ids(units), list_ids(rack.tags)) == ([1, 2, 8, 9], [1])
+        with pytest.raises(InvalidInputError, match=r"Rack\.units"):
+            units.append(Unit(id=7))
+        rack.units.append(Unit(id=9))
+    assert (list_ids(rack.units), list_ids(rack.tags)) == ([1, 2, 8, 9], [1])
     assert storage.repository(Unit).count(Unit.rack_id == 1) == 4
 
 
@@ -164,11 +162,10 @@ def test_collection_stays_readable_if_other_rows_were_moved(storage):
     assert list_ids(rack.units) == [1, 2]
 
 
-def test_put_many_unloads_only_the_partial_collection(storage):
+def test_put_many_returns_complete_collections(storage):
     racks = [Rack(id=key, site_id=1, units=[Unit(id=10 + key)]) for key in (1, 9)]
-    partial, complete = storage.repository(Rack).put_many(racks)
-    assert "units" in sa.inspect(partial).unloaded
-    assert list_ids(complete.units) == [19]
+    assert [list_ids(rack.units) for rack in storage.repository(Rack).put_many(racks)] == [[11], [19]]
+    assert list_ids(storage.repository(Unit).list()) == [3, 4, 11, 19]
 
 
 def test_loop_over_a_collection_may_delete_its_links_with_sql(storage):
@@ -264,16 +261,17 @@ def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, lo
 
 
 @pytest.mark.parametrize("commits", [False, True])
-def test_changes_of_a_filtered_list_are_stored_after_an_unfiltered_read(storage, commits):
+def test_changes_of_a_filtered_list_raise_after_an_unfiltered_read(storage, commits):
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
         selected = rack.units
         uow.repository(Rack).get(1, load=[Rack.units])
         if commits:
             uow.commit()
-        selected.clear()
-        selected.append(Unit(id=9))
-    assert list_ids(rack.units) == list_ids(storage.repository(Rack).get(1, load=[Rack.units]).units) == [1, 9]
+        for change in (selected.clear, lambda: selected.append(Unit(id=9))):
+            with pytest.raises(InvalidInputError, match="replaced this collection"):
+                change()
+    assert list_ids(rack.units) == list_ids(storage.repository(Rack).get(1, load=[Rack.units]).units) == [1, 2]
 
 
 def test_commit_frees_a_filtered_list_that_the_caller_has_dropped(storage):

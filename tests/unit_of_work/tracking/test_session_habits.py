@@ -1,4 +1,4 @@
-"""A habit from a plain Session works without tracking too, or is reported."""
+"""A habit from a plain Session works with the repositories too, or raises."""
 
 from __future__ import annotations
 
@@ -71,8 +71,9 @@ def test_nested_relationship_changes_are_written_and_written_again_by_a_retry(st
 @pytest.mark.parametrize("method", ["update", "put"])
 def test_written_object_has_only_true_relationships(storage, node, method):
     write_site = getattr(storage.repository(Site), method)
-    assert "racks" in sa.inspect(write_site(Site(id=1, racks=[Rack(id=7)]))).unloaded
-    assert "racks" in sa.inspect(write_site(Site(id=2, racks=[]))).unloaded
+    assert list_ids(write_site(Site(id=1, racks=[Rack(id=7)])).racks) == [7]
+    assert write_site(Site(id=2, racks=[])).racks == []
+    assert list_ids(storage.repository(Rack).list()) == [7]
     assert list_ids(storage.repository(Site).put(Site(id=3, racks=[Rack(id=8)])).racks) == [8]
     read = storage.nodes.get(node.id, load=[Node.mesh])
     read.port = 1
@@ -82,13 +83,13 @@ def test_written_object_has_only_true_relationships(storage, node, method):
     assert "mesh" in sa.inspect(write_node(read)).unloaded
 
 
-def test_rollback_restores_the_collection_that_put_unloaded(storage):
+def test_put_replaces_a_collection_again_after_a_rollback(storage):
     site = Site(id=1, racks=[Rack(id=7)])
     with storage.begin() as uow:
         with undone(uow):
             uow.repository(Site).put(site)
         uow.repository(Site).put(site)
-    assert list_ids(storage.repository(Rack).list(Rack.site_id == 1)) == [1, 2, 7]
+    assert list_ids(storage.repository(Rack).list(Rack.site_id == 1)) == [7]
 
 
 def test_repository_follows_a_class_that_is_mapped_again(storage):
@@ -118,10 +119,10 @@ from mesh_storage import ConfigurationError, MeshStorage
 class Row: pass
 
 with MeshStorage.open(sys.argv[1]) as storage:
-    for track_changes in (False, True):
+    for _ in range(2):
         mappings = registry()
         mappings.map_imperatively(Row, Table("sites", mappings.metadata, Column("id", Integer, primary_key=True)))
-        print(storage.run(lambda uow: uow.repository(Row).get(1).id, track_changes=track_changes))
+        print(storage.run(lambda uow: uow.repository(Row).get(1).id))
         clear_mappers()
     try:
         storage.nodes.list()
@@ -205,32 +206,10 @@ def test_methods_accept_the_forms_of_their_neighbors(storage, node):
     assert storage.meshes.put(Mesh(name="office"), by="name").id == node.mesh_id
 
 
-def test_rollback_after_session_commit_is_logged_if_it_discards_rows(storage, caplog):
-    def count_warnings():
-        return sum(getattr(record, "event", None) == "rollback" for record in caplog.records)
-
-    with storage.begin() as uow:
-        uow.session.commit()
-        uow.session.rollback()
-        uow.session.add(Tag(id=7))
-        uow.session.commit()
-        with undone(uow):
-            uow.session.add(Tag(id=8))
-        uow.commit()
-        uow.rollback()
-        assert count_warnings() == 0
-        for key in (8, 9):
-            uow.session.add(Tag(id=key))
-            uow.session.commit()
-        uow.session.rollback()
-    assert count_warnings() == 1
-
-
-@pytest.mark.parametrize("track_changes", [False, True])
 @pytest.mark.parametrize("action", ["change", "nothing", "delete"])
-def test_flush_compares_the_version_of_a_form(storage, node, track_changes, action):
+def test_flush_compares_the_version_of_a_form(storage, node, action):
     def submit(version):
-        with storage.begin(track_changes=track_changes) as uow:
+        with storage.begin() as uow:
             edited = uow.session.get(Node, node.id)
             edited.row_version = version
             if action == "change":

@@ -1,8 +1,7 @@
 """Apply the same random habits to a plain Session and to the repositories, and compare the databases.
 
-With tracking, they must be equal. Without it, they may differ only after a warning or an error.
-
-These are all the intended differences with tracking. `BySession` and `EventLog` make up for them:
+They must be equal. These are all the intended differences.
+`BySession` and `EventLog` make up for them:
 
 1. A commit does not expire objects, but a repository's read and a cascading delete read the database again.
 2. `add` and `delete` flush at once, and a bulk call flushes first.
@@ -15,7 +14,6 @@ To search for longer, set STATEFUL_EXAMPLES to a number of examples.
 from __future__ import annotations
 
 import itertools
-import logging
 import os
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -29,8 +27,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from sqlalchemy.orm import selectinload, sessionmaker
 from sqlalchemy.orm.attributes import flag_modified
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorageError, MissingReferenceError, NotFoundError
-from mesh_storage._util import call_sites
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.support.helpers import Undo
@@ -79,7 +75,7 @@ class Side:
         self.savepoints[-1].enter_context(self.savepoint())
 
     def save(self, *entities):
-        """Do nothing, because the changes are tracked."""
+        """Do nothing, because a flush finds the changes."""
 
 
 class BySession(Side):
@@ -155,13 +151,6 @@ class ByRepositories(Side):
     def flush(self):
         self.uow.repository(Tag).exists()
 
-    def is_aborted(self):
-        try:
-            self.flush()
-        except MeshStorageError:
-            return True
-        return False
-
     def add(self, site):
         self.uow.repository(Site).add(site)
 
@@ -176,37 +165,25 @@ class ByUpdates(ByRepositories):
                 self.uow.repository(type(entity)).update(entity)
 
 
-class Warnings(logging.Handler):
-    count = 0
-
-    def emit(self, record):
-        self.count += getattr(record, "event", None) == "unsaved_changes"
-
-
 class Habits(RuleBasedStateMachine):
-    def __init__(self, storage, sessions, ours, theirs, *, track_changes):
+    def __init__(self, storage, sessions, ours, theirs, side_class):
         super().__init__()
         self.databases = ours, theirs
         for connection in self.databases:
             connection.execute(SAMPLE)
         self.stack = ExitStack()
-        self.warnings = Warnings()
-        logging.getLogger("mesh_storage").addHandler(self.warnings)
-        self.stack.callback(logging.getLogger("mesh_storage").removeHandler, self.warnings)
         self.storage = storage
         self.sessions = sessions
         self.blocks = self.stack.enter_context(ExitStack())
-        self.track_changes = track_changes
+        self.side_class = side_class
         self.numbers = itertools.count(10)
-        self.has_skipped_update = False
-        self.is_excused = False
         self.open_blocks()
         self.read()
 
     def open_blocks(self):
         self.blocks.close()
-        uow = self.blocks.enter_context(self.storage.unit_of_work(track_changes=self.track_changes))
-        self.ours = (ByRepositories if self.track_changes else ByUpdates)(uow)
+        uow = self.blocks.enter_context(self.storage.unit_of_work())
+        self.ours = self.side_class(uow)
         self.sides = self.ours, BySession(self.blocks.enter_context(self.sessions()))
 
     def teardown(self):
@@ -219,33 +196,16 @@ class Habits(RuleBasedStateMachine):
         self.commit(reads_again=False)
 
     def apply(self, change, *, saves):
-        """Make a change in both databases. It returns the objects that a careful user passes to `update`."""
+        """Make a change in both databases. It returns the objects that a user may pass to `update`."""
         for side in self.sides:
-            try:
-                changed = change(side)
-                if saves and changed:
-                    side.save(*changed)
-            except (ConflictError, InvalidInputError, MissingReferenceError, NotFoundError):
-                assert not self.track_changes
-                assert self.has_skipped_update, "a careful user was refused"
-                self.is_excused = True
-        if self.is_excused and self.ours.is_aborted():
-            self.start_over()
-            return
-        self.has_skipped_update |= not saves and not self.track_changes
-
-    def start_over(self):
-        """Roll back after a refusal that came from a flush, which also aborts the transaction of a plain Session."""
-        while self.ours.savepoints:
-            for side in self.sides:
-                side.end_savepoint(is_kept=False)
-        self.rollback()
+            changed = change(side)
+            if saves and changed:
+                side.save(*changed)
 
     def read(self):
         for side in self.sides:
             side.read()
 
-    @precondition(lambda self: self.track_changes or not self.has_skipped_update)
     @rule()
     def read_again(self):
         self.read()
@@ -349,9 +309,6 @@ class Habits(RuleBasedStateMachine):
         for side in self.sides:
             side.end_savepoint(is_kept=is_kept)
         if not is_kept:
-            # The objects must be read again, and then lack the earlier unsaved changes that the Session has flushed.
-            if self.has_skipped_update:
-                self.finish()
             self.read()
 
     @precondition(lambda self: not self.ours.savepoints)
@@ -359,35 +316,17 @@ class Habits(RuleBasedStateMachine):
     def rollback(self):
         for side in self.sides:
             side.rollback()
-        self.has_skipped_update = self.is_excused = False
         self.read()
 
     @precondition(lambda self: not self.ours.savepoints)
     @rule(reads_again=st.booleans())
     def commit(self, reads_again):
-        call_sites._reported.clear()
-        self.warnings.count = 0
         for side in self.sides:
             side.commit()
         ours, theirs = map(dump, self.databases)
-        if not self.has_skipped_update:
-            assert self.warnings.count == 0, "a careful user was warned"
-        if not (self.warnings.count or self.is_excused):
-            assert ours == theirs
-        elif ours != theirs:
-            self.copy_rows(ours)
-        if reads_again or self.has_skipped_update:
+        assert ours == theirs
+        if reads_again:
             self.read()
-        self.has_skipped_update = self.is_excused = False
-
-    def copy_rows(self, rows):
-        """Let the Session continue from the rows that the repositories have stored."""
-        _, theirs = self.databases
-        theirs.execute("; ".join(f"DELETE FROM {table}" for table in reversed(TABLES)))
-        for table in TABLES:
-            for row in rows[table]:
-                theirs.execute(f"INSERT INTO {table} VALUES ({', '.join(['%s'] * len(row))})", row)
-        self.sides[1].session.expunge_all()
 
 
 class EventLog:
@@ -417,7 +356,7 @@ class EventLog:
 
 
 class SessionHabits(Habits):
-    """Adds the habits that need tracking, and compares the events and the objects too."""
+    """Adds the habits that use the session, and compares the events and the objects too."""
 
     def __init__(self, storage, logs, ours, theirs):
         self.logs = logs
@@ -425,7 +364,7 @@ class SessionHabits(Habits):
         for connection, log in zip((ours, theirs), logs, strict=True):
             connection.execute("DELETE FROM reports; INSERT INTO reports VALUES (1, '', '', '{}', '{}')")
             log.events.clear()
-        super().__init__(storage, logs[1].sessions, ours, theirs)
+        super().__init__(storage, logs[1].sessions, ours, theirs, ByRepositories)
 
     def read(self):
         for side in self.sides:
@@ -569,7 +508,7 @@ def other_url(mesh_storage_databases):
 
 @pytest.mark.heavy
 @pytest.mark.timeout(0 if "STATEFUL_EXAMPLES" in os.environ else 1200)
-@pytest.mark.parametrize("mode", ["default", "tracked", "tracked with listeners"])
+@pytest.mark.parametrize("mode", ["updates", "listeners"])
 @pytest.mark.parametrize(
     ("api", "examples"),
     [
@@ -578,18 +517,18 @@ def other_url(mesh_storage_databases):
         ("asyncio", 30),
     ],
 )
-def test_repositories_match_plain_session_or_report_the_difference(url, other_url, api, examples, mode):
+def test_repositories_match_plain_session(url, other_url, api, examples, mode):
     engine = sa.create_engine(sa.make_url(other_url).set(drivername="postgresql+psycopg"))
     logs = EventLog(), EventLog(engine)
 
     def create_machine():
-        if mode == "tracked with listeners":
+        if mode == "listeners":
             return SessionHabits(storage, logs, ours, theirs)
-        return Habits(storage, sessionmaker(engine), ours, theirs, track_changes=mode == "tracked")
+        return Habits(storage, sessionmaker(engine), ours, theirs, ByUpdates)
 
     with (
         opener(api) as opens,
-        opens(url, session_class=logs[0].sessions if mode == "tracked with listeners" else None) as storage,
+        opens(url, session_class=logs[0].sessions if mode == "listeners" else None) as storage,
         psycopg.connect(url, autocommit=True) as ours,
         psycopg.connect(other_url, autocommit=True) as theirs,
         ExitStack() as stack,

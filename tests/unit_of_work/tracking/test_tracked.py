@@ -1,4 +1,4 @@
-"""With `track_changes=True`, the model repositories return the objects of `uow.session`."""
+"""In a unit of work, the model repositories return the objects of `uow.session`."""
 
 from __future__ import annotations
 
@@ -155,12 +155,12 @@ def test_object_is_tracked_again_after_its_deletion_is_rolled_back(storage, node
     assert storage.nodes.get(node.id).port == 3
 
 
-def test_delete_follows_relationships_only_on_request(storage):
+def test_delete_follows_relationships_by_default(storage):
     with storage.begin() as uow:
         sites = uow.repository(Site)
-        with pytest.raises(MissingReferenceError, match="cascade=True"), uow.savepoint():
-            sites.delete(1)
-        sites.delete(1, cascade=True)
+        with pytest.raises(MissingReferenceError, match="omit cascade=False"), uow.savepoint():
+            sites.delete(1, cascade=False)
+        sites.delete(1)
         site = sites.get(2, load=[Site.racks])
         rack = site.racks.pop()
         uow.repository(Rack).delete(rack)  # It is an orphan too.
@@ -274,11 +274,11 @@ def test_commit_rejects_what_update_rejects(storage, node, name, value):
     assert storage.nodes.get(node.id).description == "corrected"
 
 
-def test_none_means_the_default_as_in_update(storage, node):
+def test_assigned_none_is_stored_as_null(storage, node):
     storage.nodes.update_many(Node.id == node.id, values={"port": 1})
     with storage.begin() as uow:
         uow.nodes.get(node.id).port = None
-    assert storage.nodes.get(node.id).port == 8443
+    assert storage.nodes.get(node.id).port is None
 
 
 def test_rejected_add_leaves_nothing_in_the_session(storage):
@@ -329,7 +329,7 @@ def test_commit_unloads_only_relationships_that_have_become_untrue(storage):
         racks[0].site_id = 2
         racks[1].units.append(Unit(id=9))
         uow.repository(Unit).delete(4)
-    assert [sa.inspect(site).unloaded for site in sites] == [set(), {"racks"}]
+    assert [sa.inspect(site).unloaded for site in sites] == [set(), set()]
     assert [sa.inspect(rack).unloaded - {"tags"} for rack in racks] == [{"site"}, set(), set()]
     assert (list_ids(sites[0].racks), racks[2].units) == ([2], [])
     assert list_ids(racks[1].units) == [3, 9]
@@ -354,7 +354,7 @@ def test_session_without_autoflush_and_listener_that_calls_a_repository(url, sto
     @sa.event.listens_for(sessions, "before_flush")
     def audit(session, *_):
         for entity in session.dirty:
-            uow.repository(Report).add(Report(title=entity.name))
+            session.add(Report(title=f"{entity.name} of {uow.nodes.count()}"))
 
     with MeshStorage.open(url, session_class=sessions) as tracking, tracking.begin() as uow:
         tracked = uow.nodes.get(node.id)
@@ -362,10 +362,10 @@ def test_session_without_autoflush_and_listener_that_calls_a_repository(url, sto
         assert uow.nodes.count(Node.port == 1) == 0
         uow.nodes.update_many(Node.port == 1, values={"description": "bulk"})
         assert tracked.description == "bulk"
-    assert [report.title for report in storage.repository(Report).list()] == ["gw-1"]
+    assert [report.title for report in storage.repository(Report).list()] == ["gw-1 of 1"]
 
 
-def test_default_of_open_applies_to_blocks_consumers_and_tasks_but_not_to_direct_calls(url, storage, node, tmp_path):
+def test_edits_are_stored_by_blocks_consumers_and_tasks(url, storage, node, tmp_path):
     stop = threading.Event()
 
     def increment(uow, *_):
@@ -374,7 +374,6 @@ def test_default_of_open_applies_to_blocks_consumers_and_tasks_but_not_to_direct
 
     with MeshStorage.open(url) as tracking:
         tracking.run(increment)
-        tracking.run(increment, track_changes=False)
         assert sa.inspect(tracking.nodes.get(node.id)).detached
         for concurrency in (1, 2):
             stop.clear()
@@ -387,7 +386,7 @@ def test_default_of_open_applies_to_blocks_consumers_and_tasks_but_not_to_direct
     assert storage.nodes.get(node.id).port == 8447
 
 
-def test_async_storage_tracks_changes_by_default(url, storage, node):
+def test_async_storage_stores_edits_at_the_commit(url, storage, node):
     async def change():
         async with AsyncMeshStorage.open(url) as tracking:
             with suppress(Undo):
@@ -400,16 +399,9 @@ def test_async_storage_tracks_changes_by_default(url, storage, node):
                 await uow.commit()
                 return site.id, list_ids(site.racks[0].units), uow.nodes.fallback_reasons
 
-    assert asyncio.run(change()) == (1, [1], ("reads, writes, deletes: track_changes",))
+    assert asyncio.run(change()) == (1, [1], ())
     assert storage.nodes.get(node.id).port == 8443
     assert storage.repository(Unit).find(2) is None
-
-
-def test_track_changes_must_be_a_flag(url, storage):
-    with pytest.raises(InvalidInputError, match="track_changes"):
-        storage.begin(track_changes="yes")
-    with pytest.raises(InvalidInputError, match="track_changes"):
-        MeshStorage.open(url, track_changes=None)
 
 
 def test_between_returns_only_the_routes_that_connect_both_nodes(storage):
