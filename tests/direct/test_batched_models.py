@@ -9,14 +9,13 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import ARRAY, Integer, Numeric, Text, TypeDecorator, Uuid, create_engine, event
+from sqlalchemy import ARRAY, Integer, Numeric, Text, TypeDecorator, Uuid, create_engine, event, func
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from mesh_storage import MeshStorageError, NotFoundError
+from mesh_storage import NotFoundError
 from tests.support import batches
 from tests.support.batches import outcomes
 from tests.support.helpers import at_once, executed, opened
-from tests.telemetry.recorder import Recorder
 
 always_batched = batches.always_batched
 pytestmark = pytest.mark.usefixtures("always_batched")
@@ -110,17 +109,15 @@ def test_model_with_a_session_listener_is_never_batched(url: str) -> None:
     assert len(seen) == 6
 
 
-def test_failed_conversion_of_returned_value_reports_possible_commit(url: str, raw) -> None:
-    recorder = Recorder()
-    with opened(url, recorder.telemetry()) as storage:
+def test_failed_conversion_of_returned_value_rolls_the_write_back(url: str, raw) -> None:
+    with opened(url) as storage:
         token = READER.set(None)
         try:
-            with pytest.raises(MeshStorageError, match="TypeError after its write") as raised:
-                storage.repository(Reading).add(Reading(note="", device=ID, number=2, samples=[]))
+            with pytest.raises(TypeError, match="concatenate"):
+                storage.repository(Reading).add(Reading(note=func.lower("A"), device=ID, number=2, samples=[]))
         finally:
             READER.reset(token)
-    assert raised.value.committed == "unknown"
-    assert raw.execute("SELECT count(*) FROM readings").fetchone() == (2,)
+    assert raw.execute("SELECT count(*) FROM readings").fetchone() == (1,)
 
 
 def test_reads_by_decimal_key_accept_integers(url: str, raw) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg.pq import DiagnosticField
-from sqlalchemy import text
+from sqlalchemy import func, literal, text
 from sqlalchemy.exc import StatementError
 
 import mesh_storage
@@ -68,17 +68,21 @@ def test_every_exception_class_can_be_pickled(kind: type[MeshStorageError]) -> N
             {"sqlstate": "23503", "constraint": "routes_source_node_id_fkey"},
         ),
         (
-            [Node(name="n", ip_address="h", port=70_000)],
+            [Node(name="n", ip_address="h", port=literal(70_000))],
             InvalidInputError,
             {"sqlstate": "23514", "constraint": "nodes_port_check", "field": "Node.port"},
         ),
-        ([Message(id="x" * 65, from_node="a", to_node="b", content=b"")], InvalidInputError, {"sqlstate": "22001"}),
+        (
+            [Message(id="x", from_node=func.repeat("a", 1000), to_node="b", content=b"")],
+            InvalidInputError,
+            {"sqlstate": "22001"},
+        ),
     ],
 )
 def test_constraint_violation_at_commit_reports_sqlstate_and_constraint(
     uow: UnitOfWork, added: list[Any], kind: type[MeshStorageError], facts: dict[str, str]
 ) -> None:
-    # Use the session, because a repository would reject some of these values before sending them.
+    # Use the session, and SQL expressions, which only the server can check.
     uow.session.add_all(added)
     with pytest.raises(kind) as error:
         uow.commit()

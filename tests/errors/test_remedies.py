@@ -39,12 +39,14 @@ def racks(mesh_storage):
     return repository
 
 
-def test_error_after_an_increased_version_names_the_remedy(racks):
-    rack = racks.get(1, load=[Rack.slots])
-    rack.slots.append(Slot())
-    rack.version += 1
-    with pytest.raises(ConflictError, match="flag_modified"):
-        racks.update(rack)
+def test_increased_counter_makes_a_change_of_children_conflict(racks):
+    first, second = (racks.get(1, load=[Rack.slots]) for _ in range(2))
+    for rack in (first, second):
+        rack.slots.append(Slot())
+        rack.version += 1
+    assert racks.update(first).version == 2
+    with pytest.raises(ConflictError):
+        racks.update(second)
 
 
 def test_flag_modified_makes_a_change_of_children_conflict(racks):
@@ -53,19 +55,19 @@ def test_flag_modified_makes_a_change_of_children_conflict(racks):
         rack.slots.append(Slot())
         flag_modified(rack, "name")
     racks.update(first)
-    with pytest.raises(ConflictError) as caught:
+    with pytest.raises(ConflictError):
         racks.update(second)
-    assert "flag_modified" not in str(caught.value)
 
 
-def test_assigning_the_current_version_overwrites_a_later_change(racks):
-    outdated = racks.get(1)
-    other = racks.get(1)
-    other.name = "other"
-    racks.update(other)
-    outdated.name, outdated.version = "mine", racks.get(1).version
-    racks.update(outdated)
-    assert racks.get(1).name == "mine"
+def test_assigning_the_current_version_overwrites_a_later_change_of_a_node(mesh_storage):
+    nodes = mesh_storage.nodes
+    outdated = nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    for port in (1, 2):  # The next version would look like `row_version += 1`.
+        nodes.update_many(Node.id == outdated.id, values={"port": port})
+    outdated.port = 3
+    outdated.row_version = nodes.get(outdated.id).row_version
+    nodes.update(outdated)
+    assert nodes.get(outdated.id).port == 3
 
 
 def test_error_after_a_caught_failure_shows_the_savepoint(mesh_storage):

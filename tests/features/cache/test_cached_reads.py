@@ -27,7 +27,7 @@ from mesh_storage.sync._cache import repositories as module
 from tests.support import both_apis, reusable_database
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import Open
-from tests.support.helpers import Raw, executed
+from tests.support.helpers import Raw, columns_of, executed
 from tests.support.processes import changes_are_over, eventually
 
 # Shared fixtures
@@ -68,7 +68,7 @@ def typed(value: Any) -> Any:
     if isinstance(value, list):
         return [typed(member) for member in value]
     if hasattr(value, "__table__"):
-        return type(value), {key: typed(member) for key, member in vars(value).items()}
+        return type(value), {key: typed(member) for key, member in columns_of(value).items()}
     return type(value), repr(value)
 
 

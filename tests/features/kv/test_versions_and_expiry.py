@@ -81,6 +81,11 @@ def test_every_versioned_model_gets_new_version_on_each_write(storage: MeshStora
         route = uow.routes.add(Route(source_node_id=nodes[0].id, target_node_id=nodes[1].id))
         before = [mesh.version, *(node.row_version for node in nodes), route.version]
         assert None not in before
+        for entity in (mesh, *nodes, route):
+            uow.repository(type(entity)).update(entity)
+        assert [mesh.version, *(node.row_version for node in nodes), route.version] == before
+        for entity in (mesh, *nodes, route):
+            entity.status = "STATUS_CHANGED"
         for entity in nodes:
             assert uow.nodes.update(entity) is entity
         uow.meshes.update(mesh)
@@ -101,8 +106,7 @@ def test_every_versioned_model_gets_new_version_on_each_write(storage: MeshStora
 def test_update_of_stale_node_raises_version_conflict(storage: MeshStorage) -> None:
     with storage.begin() as uow:
         made = uow.nodes.add(Node(name="n", ip_address="10.0.0.1"))
-    with storage.begin() as uow:
-        first, second = uow.nodes.get(made.id), uow.nodes.get(made.id)
+    first, second = storage.nodes.get(made.id), storage.nodes.get(made.id)
     with storage.begin() as uow:
         first.port = 1
         uow.nodes.update(first)
@@ -120,7 +124,7 @@ def test_update_of_stale_node_raises_version_conflict(storage: MeshStorage) -> N
         names = ("name", "description", "region_id", "port", "status", "created", "updated", "row_version")
         stored = uow.nodes.get(made.id)
         assert [getattr(written, name) for name in names] == [getattr(stored, name) for name in names]
-        assert written.port == 8443
+        assert (written.ip_address, written.port) == ("a", 1)
         uow.nodes.delete(made.id)
         with pytest.raises(NotFoundError):
             uow.nodes.update(found)

@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import text
+from sqlalchemy import literal, text
 
 from mesh_storage import (
     ConflictError,
@@ -209,7 +209,7 @@ def test_lease_argument_rejects_wrong_type_foreign_storage_and_read_only(
 def test_failed_session_flush_aborts_fenced_unit_of_work(storage: MeshStorage, raw: Raw) -> None:
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
         with pytest.raises(MeshStorageError, match="an earlier call"), storage.begin(lease=lease) as uow:
-            uow.session.add(Node(name="x" * 5000, ip_address="10.0.0.1"))
+            uow.session.add(Node(name="x", ip_address="10.0.0.1", port=literal(0)))
             with pytest.raises(InvalidInputError):
                 uow.commit()
             work(uow)

@@ -174,7 +174,7 @@ def test_route_to_or_from_unknown_node_raises_missing_reference(uow: UnitOfWork,
     with pytest.raises(MissingReferenceError) as error, uow.savepoint():
         uow.routes.add_many([RouteFactory.build(source_node_id=B, target_node_id=A), new])
     assert (error.value.sqlstate, error.value.constraint) == ("23503", f"routes_{end}_fkey")
-    setattr(there, end, new_id("node"))
     with pytest.raises(MissingReferenceError), uow.savepoint():
+        setattr(there, end, new_id("node"))
         uow.routes.update(there)
     assert [route.id for route in uow.routes.stream()] == [there.id]

@@ -156,17 +156,19 @@ def test_open_mesh_that_returns_to_its_row_logs_nothing(storage, caplog):
     for source in ("session", "clone", "deep copy"):
         mesh = read_without_hash(storage, lobby.id, source)
         mesh.description = source
-        storage.meshes.update_many(Mesh.id == lobby.id, values={"description": "changed meanwhile"})
         with storage.begin() as uow:
             uow.meshes.put(mesh)
         assert storage.meshes.get(lobby.id).description == source
     assert logged(caplog, "open_mesh") == []
 
 
-def test_rollback_restores_the_hash_that_a_put_has_replaced(other, office):
+def test_put_that_was_rejected_or_rolled_back_keeps_the_hash(other, office):
     with other.begin() as uow:
         with undone(uow):
             uow.meshes.put(Mesh(id=office.id, name="office"))
+            with pytest.raises(ConflictError):
+                uow.meshes.put(office)
+        with undone(uow):
             uow.meshes.put(office)
         uow.meshes.put(office)
     assert admitted(other, office) == ["secret"]

@@ -13,7 +13,7 @@ from mesh_storage import InvalidInputError, MeshStorage, MeshStorageError, Node,
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import NodeFactory
 from tests.support import reusable_database, sync_api
-from tests.support.helpers import ids, node, refused
+from tests.support.helpers import columns_of, ids, node, refused
 
 # Shared fixtures
 mesh_storage_url = reusable_database.mesh_storage_url
@@ -57,7 +57,7 @@ def test_add_many_applies_defaults_separately_for_each_node(storage: MeshStorage
         (then, now, 1, NORTH, "linux-amd64", "STATUS_PENDING"),
         (now, now, 8443, None, "os-9", "STATUS_PENDING"),
     ]
-    assert storage.run(lambda uow: [vars(uow.nodes.get(node.id)) for node in new]) == [vars(node) for node in new]
+    assert [columns_of(storage.nodes.get(node.id)) for node in new] == [columns_of(node) for node in new]
 
 
 def test_read_only_transaction_rejects_add_many_without_contacting_server(storage: MeshStorage) -> None:
@@ -69,19 +69,15 @@ def test_read_only_transaction_rejects_add_many_without_contacting_server(storag
         assert uow.nodes.count() == 1
 
 
-def test_node_update_stores_column_default_for_none(storage: MeshStorage) -> None:
-    defaults = {"description": "", "platform": "linux-amd64", "public_key": "", "port": 8443, "region_id": None}
-    with storage.begin() as uow:
-        node = NodeFactory.create(uow=uow, region_id=NORTH, port=1, description="d", public_key="key", platform="os")
-    for name in defaults:
-        setattr(node, name, None)
-    with storage.begin() as uow:
-        uow.nodes.update(node)
-        assert {name: getattr(node, name) for name in defaults} == defaults
-        uow.session.add(node)
-        assert not uow.session.is_modified(node)
-    found = storage.run(lambda uow: uow.nodes.get(node.id))
-    assert {name: getattr(found, name) for name in defaults} == defaults
+@pytest.mark.parametrize("name", ["description", "platform", "public_key", "port", "region_id", "status", "ip_address"])
+def test_node_update_stores_none_as_null_or_refuses_it(storage: MeshStorage, name: str) -> None:
+    node = storage.nodes.add(NodeFactory.build(region_id=NORTH))
+    setattr(node, name, None)
+    if Node.__mapper__.columns[name].nullable:
+        assert getattr(storage.nodes.update(node), name) is getattr(storage.nodes.get(node.id), name) is None
+    else:
+        with refused(f"Node.{name}"):
+            storage.nodes.update(node)
 
 
 def test_with_state_pairs_each_node_with_its_state_or_none(uow: UnitOfWork) -> None:
@@ -95,12 +91,10 @@ def test_with_state_pairs_each_node_with_its_state_or_none(uow: UnitOfWork) -> N
         assert all(state is None or state.node_id == node.id for node, state in pairs)
 
 
-def test_adding_node_with_related_objects_is_rejected(uow: UnitOfWork) -> None:
+def test_add_stores_the_routes_of_a_node(uow: UnitOfWork) -> None:
     other = uow.nodes.add(Node(name="other", ip_address="10.0.0.2"))
-    with_route = Node(name="node", ip_address="10.0.0.1", routes_out=[Route(target_node_id=other.id)])
-    for call in (lambda: uow.nodes.add(with_route), lambda: uow.nodes.add_many([with_route])):
-        with refused("Node.routes_out", match=r"uow\.session"):
-            call()
+    node = uow.nodes.add(Node(name="node", ip_address="10.0.0.1", routes_out=[Route(target_node_id=other.id)]))
+    assert [(route.source_node_id, route.target_node_id) for route in uow.routes.list()] == [(node.id, other.id)]
 
 
 def test_put_many_cannot_commit_nodes_matched_by_name_if_node_with_id_is_invalid(mesh_storage: MeshStorage) -> None:
