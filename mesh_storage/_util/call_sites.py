@@ -26,11 +26,6 @@ def find_definition(function: object) -> str | None:
     return f"{code.co_filename}:{code.co_firstlineno}" if isinstance(code, CodeType) else None
 
 
-def is_reported(mistake: str, site: str) -> bool:
-    """Return whether a mistake has been recorded for this call site."""
-    return (mistake, site) in _reported
-
-
 def is_first_report(mistake: str, site: str) -> bool:
     """Record a mistake, and return whether it is new for this call site."""
     return count_occasion(mistake, site) == 1

@@ -9,6 +9,7 @@ import typing
 
 import pytest
 from pydantic import TypeAdapter
+from sqlalchemy import inspect
 
 import mesh_storage
 from mesh_storage._features.changefeed.mirror_view import Snapshot
@@ -86,3 +87,20 @@ def test_pydantic_resolves_the_annotations_of_a_public_type() -> None:
 def test_backup_types_keep_the_pickle_paths_of_earlier_releases(cls: type, module: str, name: str) -> None:
     assert named_class(cls) == [f"cmesh_storage.backup.{module}".encode(), name.encode()]
     assert pickle.loads(reference(f"mesh_storage.backup.{module}", name)) is cls  # noqa: S301 - the test's own data
+
+
+NEW = reference("mesh_storage.models.base", "_NEVER").removesuffix(b".")
+
+
+@pytest.mark.parametrize("written", [NEW, b"N"], ids=["new", "stored"])
+@pytest.mark.parametrize("model", [mesh_storage.Node, mesh_storage.Message])
+def test_object_that_was_pickled_without_an_instance_state_can_be_used(model: type, written: bytes) -> None:
+    created = f"ccopy_reg\n_reconstructor\n(c{model.__module__}\n{model.__name__}\nc__builtin__\nobject\nNtR".encode()
+    entity = pickle.loads(created + b"((dVid\nVkey\ns(dV_written\n" + written + b"stb.")  # noqa: S301 - the test's own data
+    assert (entity.id, inspect(entity).transient) == ("key", written == NEW)
+
+
+def test_pickle_tells_the_previous_release_that_an_entry_is_new() -> None:
+    pickled = pickle.dumps(mesh_storage.StateEntry(key="key", value=b""), protocol=0)
+    assert b"V_written\n" in pickled
+    assert NEW in pickled

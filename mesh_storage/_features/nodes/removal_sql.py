@@ -72,7 +72,6 @@ CHECK_NAMESAKES = Statement(
     name="text[]",
 )
 """Fails under `repeatable read` if the node that seems to keep a name has been deleted since the snapshot."""
-DELETE_NODES = Statement("DELETE FROM nodes USING unnest(:id) AS given WHERE node_id = ANY(ARRAY[given])", id="text[]")
 UNUSED_KEYS = Statement(
     f"""
     SELECT given FROM unnest(:id) AS given
