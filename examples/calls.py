@@ -51,7 +51,7 @@ def meshes(uow: UnitOfWork) -> None:
     assert uow.meshes.find(Mesh.name == "nowhere") is None
     mesh = uow.meshes.get_by_name("plant")
     mesh.allow_join = False
-    mesh = uow.meshes.update(mesh)  # Saves the changed attributes.
+    mesh = uow.meshes.update(mesh)  # Writes the changes at once, instead of at the commit.
     print(uow.meshes.count(Mesh.allow_join.is_(True)))
     print(uow.meshes.page(order_by=Mesh.name, limit=20).items)
     print([mesh.name for mesh in uow.meshes.stream()])
@@ -75,7 +75,7 @@ def nodes(uow: UnitOfWork) -> None:
     assert uow.nodes.find(Node.name == "nobody") is None
     node = uow.nodes.get_by_name("gw-1", load=[Node.state])
     node.port = 9443
-    node = uow.nodes.update(node)  # Saves the changed attributes.
+    node = uow.nodes.update(node)  # Writes the changes at once, instead of at the commit.
     node = uow.nodes.label(node.id, {"site": "ams", "retired": None})  # Sets one label and removes another.
     print(uow.nodes.count(name_contains="gw"))
     page = uow.nodes.page(name_contains="gw", order_by=Node.name, limit=5)  # Pass after=page.next for the next page.
@@ -103,7 +103,7 @@ def routes(uow: UnitOfWork) -> None:
     route = uow.routes.get(route.id)
     assert uow.routes.find(Route.cost > 1000) is None
     route.cost = 30
-    route = uow.routes.update(route)  # Saves the changed attributes.
+    route = uow.routes.update(route)  # Writes the changes at once, instead of at the commit.
     print(uow.routes.between(a, b))
     print(uow.routes.for_node(a))
     print(uow.routes.count(Route.cost < 50))
@@ -280,7 +280,7 @@ def own_model(uow: UnitOfWork) -> None:
     device = devices.get(Device.serial == "A1")
     assert devices.find(404) is None
     device.room = "cellar"
-    device = devices.update(device)  # Saves the changed attributes.
+    device = devices.update(device)  # Writes the changes at once, instead of at the commit.
     print(devices.count(Device.room.is_(None)))
     print(devices.page(Device.serial.startswith("A"), order_by=Device.room.desc(), limit=20).items)
     print([device.serial for device in devices.stream(order_by=Device.serial)])

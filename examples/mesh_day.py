@@ -96,7 +96,6 @@ def define_mesh(uow: UnitOfWork, network: Network) -> Mesh:
     except AlreadyExistsError:
         mesh = uow.meshes.get_by_name(network.name)
         mesh.allow_join = True  # Joining may have been disabled since the last run.
-        uow.meshes.update(mesh)
     uow.meshes.set_join_key(mesh.id, JOIN_KEY)
     return mesh
 
@@ -133,7 +132,6 @@ def configure_routes(uow: UnitOfWork, network: Network, nodes: dict[str, Node]) 
             )
         elif route.status != "STATUS_CONNECTED":
             route.status = "STATUS_CONNECTED"
-            uow.routes.update(route)
     uow.routes.add_many(new)
 
 
@@ -233,7 +231,6 @@ def fail_link(
     with storage.begin() as uow:
         for route in uow.routes.between(nodes[link.a].id, nodes[link.b].id):
             route.status = "STATUS_DISCONNECTED"
-            uow.routes.update(route)
     routes.wait()
     compute()
     with storage.begin(read_only=True) as uow:

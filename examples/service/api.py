@@ -147,7 +147,6 @@ async def set_link(link: Link, storage: Storage) -> None:
         for route in existing:
             route.status = state
             route.latency_ms = link.latency_ms
-            await uow.routes.update(route)
         if not existing:
             await uow.routes.add(
                 Route(
