@@ -235,14 +235,14 @@ asyncio.run(main())
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("version", "damage"), [("0.10.1", "1 office 'revoked'"), (None, "0 office ''")])
+@pytest.mark.parametrize(("version", "damage"), [("0.10.1", "1 office 'revoked'"), (None, "0 office None")])
 def test_log_search_finds_a_partial_commit_and_a_new_sync_clears_the_key(mesh_storage_url, tmp_path, version, damage):
     if version:
         extract_commit(RELEASES[version][0], tmp_path)
     status, said = run("python", "-c", COMMIT_A_PART_AND_RETRY_A_PUT, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, said
     stored = [line.removeprefix("stored: ") for line in said.splitlines() if line.startswith("stored: ")]
-    assert stored == [damage, "1 lab ''"]
+    assert stored == [damage, "1 lab ''" if version else "1 lab None"]
     assert "MissingGreenlet" in said
     assert ("PendingRollbackError" in said) == bool(version)
 
@@ -490,3 +490,40 @@ def test_steps_from_0_10_3_find_and_restore_deleted_entries(storage, mesh_storag
         log.append_many(backup.consensus_log.range(log.snapshot().index + 1, 200))
     assert [(entry.index, entry.entry) for entry in log.range(1, 200)] == [(101, 101), (102, 102)]
     assert log.verify() == []
+
+
+RESET_OVERWRITE_AND_ROUND = """
+from contextlib import suppress
+
+from mesh_storage import AlreadyExistsError, MeshStorage, Node, Route
+
+with MeshStorage.open() as storage:
+    reset, renamed, other = storage.nodes.add_many(
+        Node(name=name, ip_address=f"::{number}", port=22, public_key=name)
+        for number, name in enumerate(["reset", "renamed", "other"])
+    )
+    storage.nodes.add(Node(name="intact", ip_address="::9"))
+    storage.routes.add(Route(source_node_id=reset.id, target_node_id=other.id, latency_ms=12.3, bandwidth_mbps=0.1))
+    storage.nodes.update(Node(id=reset.id, name="reset", ip_address="::8"))
+    renamed.name = "other"
+    with suppress(AlreadyExistsError):
+        storage.nodes.put(renamed)
+"""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("version", ["0.10.5", None])
+def test_checks_from_0_10_5_find_each_kind_of_damage(mesh_storage_url, raw, tmp_path, version):
+    if version:
+        extract_commit(RELEASES[version][0], tmp_path)
+    status, said = run("python", "-c", RESET_OVERWRITE_AND_ROUND, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    assert status == 0, said
+    exact = "SELECT count(*) FROM routes WHERE route_latency = 12.3 AND route_bandwidth = 0.1"
+    found = [
+        [name for _, name in run_check(raw, "Columns that `update` reset")],
+        [names for _, names in run_check(raw, "Nodes that `put` overwrote")],
+        raw.execute(exact).fetchone(),
+    ]
+    assert found == ([["reset"], [["other", "renamed"]], (0,)] if version else [[], [], (1,)])
+    raw.execute(find_statement("Floats with excess digits", 1))
+    assert raw.execute(exact).fetchone() == (1,)
