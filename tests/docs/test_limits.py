@@ -1,4 +1,4 @@
-"""The rare cases that the manual states for deletions, unchanged updates, bulk calls and tracked objects."""
+"""The rare cases that the manual states for deletions, unchanged updates, bulk calls, rollbacks and retries."""
 
 import threading
 from contextlib import nullcontext, suppress
@@ -9,9 +9,7 @@ from sqlalchemy import orm
 
 from mesh_storage import (
     AlreadyExistsError,
-    ConflictError,
     InvalidInputError,
-    MeshStorageError,
     MissingReferenceError,
     Node,
     SerializationError,
@@ -40,50 +38,38 @@ def define_models(storage, on_delete=None, cascade="all, delete-orphan", **optio
     return Host, Reading
 
 
-@pytest.fixture(params=["tracked", "listener"])
-def delete_host(request, storage):
-    def delete(model):
-        is_tracked = request.param == "tracked"
-        listener = nullcontext() if is_tracked else listening("before_flush", lambda *_: None, orm.Session)
-        with listener, storage.begin(track_changes=is_tracked) as uow:
-            uow.repository(model).delete(1)
-
-    return delete
-
-
-def test_delete_in_a_session_follows_a_dynamic_relationship(storage, delete_host):
+def test_delete_follows_a_dynamic_relationship(storage):
     host, reading = define_models(storage, lazy="dynamic")
     storage.repository(host).add(host(id=1, readings=[reading()]))
-    delete_host(host)
+    storage.repository(host).delete(1)
     assert storage.repository(reading).count() == 0
 
 
-def test_delete_in_a_session_refuses_a_write_only_relationship(storage, delete_host):
+def test_delete_refuses_a_write_only_relationship(storage):
     host, _ = define_models(storage, lazy="write_only")
     storage.repository(host).add(host(id=1))
     with pytest.raises(InvalidInputError, match="passive_deletes"):
-        delete_host(host)
+        storage.repository(host).delete(1)
 
 
 @pytest.mark.parametrize("lazy", ["dynamic", "write_only"])
 @pytest.mark.parametrize("on_delete", [None, "CASCADE"])
-def test_passive_deletes_leaves_the_children_to_the_foreign_key(storage, delete_host, lazy, on_delete):
+def test_passive_deletes_leaves_the_children_to_the_foreign_key(storage, lazy, on_delete):
     host, reading = define_models(storage, on_delete, lazy=lazy, passive_deletes=True)
     storage.repository(host).add(host(id=1, readings=[reading()]))
     with nullcontext() if on_delete else pytest.raises(MissingReferenceError):
-        delete_host(host)
+        storage.repository(host).delete(1)
     assert storage.repository(reading).count() == (0 if on_delete else 1)
 
 
-@pytest.mark.parametrize(("method", "conflicts"), [("update", True), ("put", False)])
-def test_only_update_of_an_unchanged_node_makes_another_writer_conflict(storage, method, conflicts):
+@pytest.mark.parametrize("method", ["update", "put"])
+def test_write_of_an_unchanged_node_makes_no_other_writer_conflict(storage, method):
     key = storage.nodes.add(node()).id
     other = storage.nodes.get(key)
     getattr(storage.nodes, method)(storage.nodes.get(key))
     other.port = 22
-    with pytest.raises(ConflictError) if conflicts else nullcontext():
-        storage.nodes.update(other)
-    assert (storage.nodes.get(key).port == 22) is not conflicts
+    storage.nodes.update(other)
+    assert storage.nodes.get(key).port == 22
 
 
 def test_run_repeats_bulk_calls_that_deadlock(storage):
@@ -110,7 +96,7 @@ def test_run_repeats_bulk_calls_that_deadlock(storage):
     assert [stored.port for stored in storage.nodes.list()] == [23, 23]
 
 
-def test_tracked_retry_of_add_drops_the_write_only_children_of_an_outside_object(storage):
+def test_retry_of_add_keeps_the_write_only_children_of_an_outside_object(storage):
     host, reading = define_models(storage, lazy="write_only")
     outside = host(readings=[reading()])
     errors = [SerializationError()]
@@ -121,10 +107,10 @@ def test_tracked_retry_of_add_drops_the_write_only_children_of_an_outside_object
             raise errors.pop()
 
     storage.run(work)
-    assert (storage.repository(host).count(), storage.repository(reading).count()) == (1, 0)
+    assert (storage.repository(host).count(), storage.repository(reading).count()) == (1, 1)
 
 
-def test_expression_is_none_after_a_tracked_savepoint_has_rolled_back(storage):
+def test_expression_is_none_after_a_savepoint_has_rolled_back(storage):
     host, _ = define_models(storage)
     storage.repository(host).add(host(id=1, name="a"))
     with storage.begin() as uow:
@@ -136,7 +122,7 @@ def test_expression_is_none_after_a_tracked_savepoint_has_rolled_back(storage):
         assert read.shout is None
 
 
-def test_equal_value_after_a_tracked_commit_is_a_change_for_listeners(storage):
+def test_equal_value_after_a_commit_is_a_change_for_listeners(storage):
     host, _ = define_models(storage)
     storage.repository(host).add(host(id=1, name="a"))
     changes = []
@@ -152,13 +138,13 @@ def test_equal_value_after_a_tracked_commit_is_a_change_for_listeners(storage):
 
 
 @pytest.mark.parametrize("is_flagged", [False, True])
-def test_tracked_node_gets_a_new_version_only_if_it_is_flagged(storage, is_flagged):
+def test_node_gets_a_new_version_only_if_it_is_flagged(storage, is_flagged):
     added = storage.nodes.add(node())
     with storage.begin() as uow:
-        tracked = uow.nodes.get(added.id)
+        read = uow.nodes.get(added.id)
         if is_flagged:
-            orm.attributes.flag_modified(tracked, "name")
-        uow.nodes.update(tracked)
+            orm.attributes.flag_modified(read, "name")
+        uow.nodes.update(read)
     assert (storage.nodes.get(added.id).row_version != added.row_version) is is_flagged
 
 
@@ -176,25 +162,21 @@ def test_only_the_last_flush_of_a_savepoint_raises_the_errors_of_the_library(sto
         add_duplicate(uow)
 
 
-def test_detached_orphan_needs_delete_in_a_tracked_unit_of_work(storage):
+def test_update_deletes_a_detached_orphan(storage):
     host, reading = define_models(storage, backref="host")
     storage.repository(host).add(host(id=1, readings=[reading(id=1)]))
     orphan = storage.repository(reading).get(1, load=[reading.host])
     orphan.host = None
-    with pytest.raises(MeshStorageError), storage.begin() as uow:
-        uow.repository(reading).update(orphan)
-    assert storage.repository(reading).count() == 1
-    with storage.begin() as uow:
-        uow.repository(reading).delete(orphan.id)
+    storage.repository(reading).update(orphan)
     assert storage.repository(reading).count() == 0
 
 
-@pytest.mark.parametrize(("is_detached", "key"), [(True, None), (False, 1)])
-def test_replaced_child_keeps_its_key_if_the_parent_is_read_in_the_session(storage, is_detached, key):
+@pytest.mark.parametrize("is_detached", [True, False])
+def test_replaced_child_keeps_its_key_in_a_retry(storage, is_detached):
     host, reading = define_models(storage, cascade="save-update", backref="host")
     storage.repository(host).add(host(id=1, readings=[reading(id=1)]))
     with storage.begin() as uow:
-        parent = uow.repository(host).get(1, load=[host.readings]) if is_detached else uow.session.get(host, 1)
+        parent = (storage if is_detached else uow).repository(host).get(1, load=[host.readings])
         (child,) = parent.readings
         for is_first in (True, False):
             with suppress(Undo), uow.savepoint():
@@ -203,11 +185,11 @@ def test_replaced_child_keeps_its_key_if_the_parent_is_read_in_the_session(stora
                 uow.repository(host).update(parent)
                 if is_first:
                     raise Undo
-    assert storage.repository(reading).get(1).host_id == key
+    assert storage.repository(reading).get(1).host_id == 1
 
 
-@pytest.mark.parametrize(("reads_inside", "keys"), [(False, [1, 1]), (True, [None, 1])])
-def test_tracked_retry_of_a_one_to_one_move_needs_objects_that_it_has_read(storage, reads_inside, keys):
+@pytest.mark.parametrize("reads_inside", [False, True])
+def test_retry_of_a_one_to_one_move_leaves_one_child(storage, reads_inside):
     host, reading = define_models(storage, cascade="save-update", backref="host", uselist=False)
     storage.repository(host).add_many([host(id=key, readings=reading(id=key)) for key in (1, 2)])
     errors = [SerializationError()]
@@ -227,4 +209,4 @@ def test_tracked_retry_of_a_one_to_one_move_needs_objects_that_it_has_read(stora
             raise errors.pop()
 
     storage.run(work)
-    assert [stored.host_id for stored in storage.repository(reading).list()] == keys
+    assert [stored.host_id for stored in storage.repository(reading).list()] == [None, 1]

@@ -10,10 +10,20 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import MACADDR
 from sqlalchemy.ext.orderinglist import ordering_list
-from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
 from sqlalchemy.orm.attributes import flag_modified
 
-from mesh_storage import ConflictError, InvalidInputError, LogEntry, Mesh, MeshStorageError, Message, Node, Route
+from mesh_storage import (
+    ConflictError,
+    InvalidInputError,
+    LogEntry,
+    Mesh,
+    MeshStorage,
+    MeshStorageError,
+    Message,
+    Node,
+    Route,
+)
 from tests.docs.conftest import run
 from tests.docs.test_documents import BLOCKS
 from tests.support.helpers import ids, message, node
@@ -69,19 +79,16 @@ def test_for_update_keeps_another_writer_from_reading(storage, accounts):
         assert second.repository(accounts).first(for_update="skip_locked") is None
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_only_a_repository_or_populate_existing_reads_a_held_object_again(storage, accounts, raw, track_changes):
-    locked = sa.select(accounts).with_for_update()
-    with storage.unit_of_work(track_changes=track_changes) as uow:
+def test_held_object_is_read_again_by_the_first_query_after_a_commit(storage, accounts, raw):
+    with storage.unit_of_work() as uow:
         held = uow.session.get(accounts, 1)
         uow.commit()
         raw.execute("UPDATE accounts SET balance = 150")
-        assert uow.session.scalar(locked).balance == held.balance == 100
-        assert uow.session.scalar(locked.execution_options(populate_existing=True)).balance == 150
-        uow.commit()
+        assert held.balance == 100
+        assert uow.session.scalar(sa.select(accounts)).balance == held.balance == 150
         raw.execute("UPDATE accounts SET balance = 200")
-        assert uow.repository(accounts).get(1).balance == 200
-        assert held.balance == (200 if track_changes else 150)
+        assert uow.repository(accounts).get(1).balance == 150
+        assert uow.repository(accounts).get(1, for_update=True).balance == held.balance == 200
 
 
 class Color(Enum):
@@ -127,7 +134,6 @@ def test_value_of_a_trigger_needs_fetched_value(storage, define, raw, is_fetched
         "CREATE FUNCTION twice() RETURNS trigger AS 'BEGIN NEW.twice = 2 * NEW.size; RETURN NEW; END' LANGUAGE plpgsql"
     )
     raw.execute("CREATE TRIGGER twice BEFORE INSERT OR UPDATE ON samples FOR EACH ROW EXECUTE FUNCTION twice()")
-    sa.event.listen(model, "before_insert", lambda *_: None)  # The fast path returns every column of a new row.
     samples = storage.repository(model)
     sample = samples.add(model(size=1))
     assert (sample.twice == 2) == is_fetched
@@ -145,16 +151,12 @@ def playlist(storage, define):
     return model, song
 
 
-@pytest.mark.parametrize(("remedy", "expected"), [(None, [1, 2]), ("update each", [2, 1]), ("tracking", [2, 1])])
-def test_positions_of_an_ordering_list_need_their_own_updates(storage, playlist, remedy, expected):
+def test_update_of_a_parent_stores_the_positions_of_an_ordering_list(storage, playlist):
     model, song = playlist
-    with storage.begin(track_changes=remedy == "tracking") as uow:
-        found = uow.repository(model).get(1, load=[model.songs])
-        found.songs.insert(0, found.songs.pop())
-        uow.repository(model).update(found)
-        for child in found.songs if remedy == "update each" else ():
-            uow.repository(song).update(child)
-    assert [child.id for child in storage.repository(song).list(order_by=song.position)] == expected
+    found = storage.repository(model).get(1, load=[model.songs])
+    found.songs.insert(0, found.songs.pop())
+    storage.repository(model).update(found)
+    assert ids(storage.repository(song).list(order_by=song.position)) == [2, 1]
 
 
 @pytest.mark.filterwarnings("ignore:.*detached")
@@ -189,16 +191,17 @@ def test_relationship_must_name_the_subclass(tmp_path, target):
     assert bool(re.search(r"Error: .*Device", said)) == (target == "Node")
 
 
-def test_update_stores_the_default_of_a_library_column_for_none(storage):
+def test_update_stores_null_for_none_despite_a_default(storage):
     node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", port=22))
     node.port = None
     storage.nodes.update(node)
-    assert storage.nodes.get(node.id).port == 8443
+    assert storage.nodes.get(node.id).port is None
 
 
-def test_put_and_update_many_keep_the_columns_that_update_would_reset(storage):
+def test_writes_keep_the_omitted_columns(storage):
     node = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", port=22))
     storage.nodes.put(Node(id=node.id, name="gw-1", ip_address="10.0.0.2"), by=[Node.id])
+    storage.nodes.update(Node(id=node.id, name="gw-1", ip_address="10.0.0.3"))
     storage.nodes.update_many(Node.id == node.id, values={"description": "roof"})
     assert storage.nodes.get(node.id).port == 22
 
@@ -208,33 +211,40 @@ def test_library_model_has_a_version_column(model):
     assert sa.inspect(model).version_id_col is not None
 
 
-@pytest.mark.parametrize("track_changes", [False, True])
-def test_session_needs_tracking_for_an_in_place_change_of_an_array(storage, define, track_changes):
+def test_commit_stores_an_in_place_change_of_an_array(storage, define):
     model = define("samples", changed=mapped_column(sa.ARRAY(sa.Text)), assigned=mapped_column(sa.ARRAY(sa.Text)))
     storage.repository(model).add(model(id=1, changed=[], assigned=[]))
-    with storage.begin(track_changes=track_changes) as uow:
+    with storage.begin() as uow:
         sample = uow.session.get(model, 1)
         sample.changed.append("a")
         sample.assigned = ["a"]
     sample = storage.repository(model).get(1)
-    assert (sample.changed, sample.assigned) == (["a"] if track_changes else [], ["a"])
+    assert (sample.changed, sample.assigned) == (["a"], ["a"])
 
 
-def test_increased_version_fails_alone_and_overwrites_one_other_write(storage, define):
+def test_increased_version_does_not_overwrite_another_write(storage, define):
     version = mapped_column(sa.Integer)
     model = define("racks", name=mapped_column(sa.Text), version=version, __mapper_args__={"version_id_col": version})
     racks = storage.repository(model)
     rack = racks.add(model(id=1))
     rack.name = "mine"
     rack.version += 1
+    racks.update_many(model.id == 1, values={"name": "theirs"})
     with pytest.raises(ConflictError):
         racks.update(rack)
-    racks.update_many(model.id == 1, values={"name": "theirs"})
-    racks.update(rack)
-    with storage.begin() as uow:
-        tracked = uow.repository(model).get(1)
-        tracked.version += 1
-    assert (racks.get(1).name, racks.get(1).version) == ("mine", 4)
+    assert (racks.get(1).name, racks.get(1).version) == ("theirs", 2)
+
+
+@pytest.mark.heavy
+def test_earlier_copy_of_a_mesh_is_overwritten_without_its_version(storage):
+    with MeshStorage.open("memory:") as source:
+        office = source.meshes.add(Mesh(name="office"))
+        storage.meshes.add(source.meshes.get(office.id))
+        office.description = "Second floor"
+        source.meshes.update(office)
+    office.version = None
+    storage.meshes.put(office)
+    assert storage.meshes.get(office.id).description == "Second floor"
 
 
 def copy_columns(mesh):
@@ -247,31 +257,12 @@ def test_merged_mesh_needs_its_join_key_again(storage, duplicate):
     storage.meshes.set_join_key(key, "secret")
     mesh = duplicate(storage.meshes.get(key))
     storage.meshes.delete(key)
-    with storage.begin() as uow:
-        uow.session.merge(mesh)
+    with storage.begin() as uow, Session(uow.session.connection()) as session:
+        session.merge(mesh)
+        session.flush()
     assert storage.meshes.admits(key, "secret") == storage.meshes.admits(key) == (duplicate is not copy_columns)
     storage.meshes.set_join_key(key, "secret")
     assert (storage.meshes.admits(key, "secret"), storage.meshes.admits(key)) == (True, False)
-
-
-BACKREF = """
-from sqlalchemy import ForeignKey
-from sqlalchemy.orm import configure_mappers, mapped_column, relationship
-from mesh_storage.models import Base, Node
-
-class Alert(Base):
-    __tablename__ = "alerts"
-    node_id = mapped_column(ForeignKey(Node.id), primary_key=True)
-    node = relationship(Node, backref="alerts")
-
-print(hasattr(Node(name="a", ip_address="::1"), "alerts"))
-configure_mappers()
-print(Node(name="a", ip_address="::1").alerts)
-"""
-
-
-def test_backref_is_missing_until_the_mappers_are_configured(tmp_path):
-    assert run("python", "-c", BACKREF, cwd=tmp_path) == (0, "False\n[]\n")
 
 
 def test_numeric_rejects_a_fraction_only_with_a_scale(storage, define):
@@ -299,6 +290,7 @@ class Digits(sa.TypeDecorator):
 
 def test_rejected_criterion_aborts_a_call_through_a_session_unless_it_has_a_savepoint(storage, define):
     model = define("codes", code=mapped_column(Digits))
+    sa.event.listen(model, "load", lambda *_: None)
     with storage.unit_of_work() as uow:
         codes = uow.repository(model)
         with pytest.raises(MeshStorageError), uow.savepoint():
@@ -313,7 +305,6 @@ def test_rejected_criterion_aborts_a_call_through_a_session_unless_it_has_a_save
 def test_refresh_unloads_a_relationship_unless_it_is_named(uow):
     key = uow.nodes.add(node(mesh_id=uow.meshes.add(Mesh(name="office")).id)).id
     member = uow.nodes.get(key, load=[Node.mesh])
-    uow.session.add(member)
     uow.session.refresh(member)
     assert "mesh" in sa.inspect(member).unloaded
     uow.session.refresh(member, ["mesh"])
@@ -339,7 +330,7 @@ def test_flag_modified_forces_a_new_version(storage):
     assert storage.nodes.update(gateway).row_version != version
 
 
-def test_write_of_a_child_reaches_its_siblings_only_through_a_changed_collection(storage, define):
+def test_write_of_a_child_reaches_its_siblings(storage, define):
     tags = define("tags", fee_id=mapped_column(sa.Integer))
     owners = define("owners")
     fees = define(
@@ -352,7 +343,7 @@ def test_write_of_a_child_reaches_its_siblings_only_through_a_changed_collection
     owner = storage.repository(owners).add(owners(id=1, fees=[written, sibling]))
     sibling.tags.append(tags(id=1))
     storage.repository(fees).update(written)
-    assert storage.repository(tags).count() == 0
+    assert storage.repository(tags).count() == 1
 
     fees(id=3, owner=owner)
     storage.repository(fees).add(fees(id=4, owner=owner))

@@ -8,7 +8,7 @@ from sqlalchemy import func, select
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_object_session
 
-from mesh_storage import MeshStorageError, Node, StorageTimeoutError, UnavailableError
+from mesh_storage import Mesh, MeshStorageError, Node, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import assert_eventually
 from tests.docs.test_documents import BLOCKS
@@ -39,16 +39,18 @@ def test_only_the_end_of_the_block_releases_the_connection(mesh_storage_url, end
 
 
 @pytest.mark.parametrize(
-    "read", [lambda uow: uow.session.scalar(select(Node)), lambda uow: uow.nodes.list()], ids=["session", "tracked"]
+    "call",
+    [lambda uow: uow.session.scalar(select(Node)), lambda uow: uow.nodes.add(node(mesh=Mesh(name="office")))],
+    ids=["query", "flush"],
 )
-def test_rollback_does_not_recover_from_a_cancelled_statement_of_a_session(mesh_storage_url, raw, read):
+def test_rollback_does_not_recover_from_a_cancelled_statement_of_a_session(mesh_storage_url, raw, call):
     async def work(uow):
         with raw.transaction():
             raw.execute("LOCK TABLE nodes")
-            reading = asyncio.ensure_future(read(uow))
+            waiting = asyncio.ensure_future(call(uow))
             await assert_eventually(lambda: raw.execute(WAITING).rowcount)
-            reading.cancel()
-            await asyncio.wait([reading])
+            waiting.cancel()
+            await asyncio.wait([waiting])
         await uow.rollback()
         with pytest.raises(MeshStorageError):
             await uow.state.count()
@@ -84,14 +86,9 @@ def test_edit_after_the_first_write_must_be_repeated_in_the_retry(storage, repea
     assert storage.nodes.get(gateway.id).labels == expected
 
 
-def test_get_bind_names_the_dialect_although_bind_is_none(uow):
-    assert uow.session.bind is None
-    assert uow.session.get_bind().dialect.name == "postgresql"
-
-
 def test_bind_can_be_assigned_for_a_package_that_reads_it(mesh_storage_url):
     async def work(uow):
-        assert getattr(uow.session, "bind", None) is None
+        assert uow.session.bind.dialect.name == "postgresql"
         await uow.nodes.add(node())
         uow.session.bind = await uow.session.connection()
         assert uow.session.bind.dialect.name == "postgresql"
@@ -120,13 +117,13 @@ def test_close_inside_a_savepoint_keeps_flushed_rows(storage):
     assert [stored.name for stored in storage.nodes.list()] == ["before", "inside"]
 
 
-def test_tracked_object_has_an_async_session_once_that_was_accessed(storage, mesh_storage_url):
+def test_object_has_an_async_session_once_that_was_accessed(storage, mesh_storage_url):
     key = storage.nodes.add(node()).id
 
     async def work(uow):
-        tracked = await uow.nodes.get(key)
-        assert async_object_session(tracked) is None
-        assert uow.session is async_object_session(tracked)
+        read = await uow.nodes.get(key)
+        assert async_object_session(read) is None
+        assert uow.session is async_object_session(read)
 
     run_async(mesh_storage_url, work)
 
