@@ -1,7 +1,7 @@
 """The `Node.labels` attribute, which stores its value in the mapped attribute `Node.mesh_labels`.
 
 `labels` itself is not mapped, so an application can use that name for its own column, relationship or backref.
-SQLAlchemy's `MutableDict` is not used, because its load listener needs an instance state for every node that is read.
+SQLAlchemy's `MutableDict` is not used, because its load listener would take every read of a node off the fast path.
 """
 
 from __future__ import annotations

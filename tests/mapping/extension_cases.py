@@ -112,9 +112,9 @@ def storage(request, mesh_storage_databases):
             yield opened
 
 
-def test_only_models_that_listeners_act_on_leave_fast_path(uow):
+def test_listeners_of_extensions_leave_reads_on_the_fast_path(uow):
     models = (Account, Label, Thread, Comment, Basket, Item, Note, Squad, Hero)
-    assert [model for model in models if uow.repository(model).fallback_reasons] == [Comment, Basket, Item, Note]
+    assert [model for model in models if uow.repository(model).fallback_reasons] == []
     assert uow.nodes.fallback_reasons == ()
     assert uow.nodes.put(node()).port == 8443
 
@@ -127,11 +127,13 @@ def test_coerced_values_and_defaults_match_plain_session(storage, model):
         with storage.unit_of_work() as uow:
             repository = BySession(uow.session.connection(), model) if by_session else uow.repository(model)
             added = repository.add_many([model(id=key, email=f"{key}@Example.org") for key in (1, 2, 3)])
+            uow.session.expunge_all()
             changed = repository.find(1)
             changed.level = Level.HIGH
             repository.update(changed)
             repository.put(model(id=2, email="Other@example.org"))
             repository.delete(3)
+            uow.session.expunge_all()
             names = model.__table__.columns.keys()
             results.append([[getattr(entity, name) for name in names] for entity in (*added, *repository.list())])
             assert by_session or repository.fallback_reasons == ()
@@ -176,21 +178,3 @@ def test_sqlmodel_collection_accepts_other_reads_and_cascades(uow):
     assert ids(heroes.list(Hero.squad_id == squad.id)) == [2, 3]
     squads.delete(squad, cascade=True)
     assert heroes.count() == 0
-
-
-@pytest.mark.parametrize("storage", ["sync"], indirect=True)
-def test_aggregate_defined_later_is_noticed(uow):
-    class Late(Base):
-        __tablename__ = "late"
-
-    assert uow.repository(Late).fallback_reasons == ()
-
-    class Later(Base):
-        __tablename__ = "later"
-        rows = orm.relationship(Late, primaryjoin="Later.id == foreign(Late.id)")
-
-        @utils.aggregated("rows", sa.Column(sa.Integer))
-        def total(self):
-            return sa.func.count()
-
-    assert uow.repository(Late).fallback_reasons == ("writes, deletes: after_flush session listener",)

@@ -53,8 +53,8 @@ def test_join_key_hash_is_absent_from_vars_and_pickles(uow, model):
 @pytest.mark.parametrize("model", [Mesh, Tenant, Reseller])
 def test_mesh_update_after_set_join_key_succeeds_and_keeps_new_key(uow, model):
     repository = uow.repository(model)
-    mesh = repository.get(repository.add(model(name="acme", allow_join=True)).id)
-    stale = repository.get(mesh.id)
+    uow.session.expunge(stale := repository.add(model(name="acme", allow_join=True)))
+    mesh = repository.get(stale.id)
     repository.set_join_key(mesh.id, "s3cret")
     mesh.description = "changed"
     repository.update(mesh)

@@ -98,7 +98,8 @@ def test_node_subclass_repository_reads_and_writes_extra_columns(storage: MeshSt
             (Device, "ada", False),
             (Device, None, True),
         ]
-        uow.nodes.update(uow.nodes.get(added.id))
+        uow.session.expunge(added)
+        uow.nodes.update(Node(id=added.id, description="changed"))
         with pytest.raises(ConflictError):
             devices.update(added)
         put = devices.put(device("n", serial="1"), by=[Device.name])

@@ -60,6 +60,7 @@ def main(url: str, directory: str, case: str) -> None:
         uow.nodes.label(device.id, {"site": "ams"})
         devices.label(device.id, {"role": "gateway"})
         devices.put(model(name="a", ip_address="::2", labels=own))
+        uow.session.expunge_all()
         (found,) = devices.list(selector="site=ams", load=[model.labels] if is_related else [])
         for read in (devices.update(found), uow.session.get_one(model, device.id)):
             assert read.labels == (None if case.startswith("attribute") else own)

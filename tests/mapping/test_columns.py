@@ -175,11 +175,13 @@ def test_repository_writes_reads_filters_and_sorts_every_column_type(uow: UnitOf
     model, (_, one, other) = MODELS[name], KINDS[name]
     rows = create(uow, model)
     rows.add(model(x=one))
-    rows.add_many([model(x=other), model(), model(x=one)])
-    rows.add_many([model(), model()])
+    unset = {"x": sa.null()} if name == "jsonpath" else {}  # SQLAlchemy would send an omitted path as '{}'.
+    rows.add_many([model(x=other), model(**unset), model(x=one)])
+    rows.add_many([model(**unset), model(**unset)])
     rows.put_many([model(id=4, x=other), model(id=2, x=other), model(id=7, x=one)])
     rows.update(model(id=5, x=one))
     expected = [one, other, None, other, one, None, one]
+    uow.session.expunge_all()
     by_session = list(uow.session.scalars(sa.select(model.x).order_by(model.id)))
     assert [each.x for each in rows.stream()] == by_session == expected
     assert (type(rows.get(1).x), type(rows.put(model(id=1)).x)) == (type(by_session[0]),) * 2
@@ -201,7 +203,7 @@ def test_repository_writes_reads_filters_and_sorts_every_column_type(uow: UnitOf
         *[("numeric", Decimal("0.001")), ("numeric", "1"), ("float", float("nan")), ("date", DAYS[0])],
         *[("timestamp", DAYS[0]), ("timestamptz", NAIVE[0]), ("timetz", time(3)), ("uuid", "x"), ("interval", 3)],
         *[("enum", "GREEN"), ("enum as text", "r"), ("texts", "abc"), ("texts", ["\0"]), ("jsonb", {1: 2})],
-        *[("inet", object()), ("short texts", ["abc"]), ("bit", "1010"), ("domain", "abcd")],
+        *[("inet", object()), ("short texts", ["abc"]), ("bit", "1010"), ("bit", "1"), ("domain", "abcd")],
     ],
 )
 def test_repository_rejects_values_that_would_not_round_trip(uow: UnitOfWork, name: str, value: Any) -> None:
@@ -210,8 +212,7 @@ def test_repository_rejects_values_that_would_not_round_trip(uow: UnitOfWork, na
     for write in (rows.add, rows.put, lambda each: rows.add_many([model(), each])):
         with pytest.raises(InvalidInputError) as error, uow.savepoint():
             write(model(x=value))
-        # For these two types, the server rejects the value.
-        assert error.value.field == f"{model.__name__}.x" or name in ("short texts", "bit")
+        assert error.value.field == f"{model.__name__}.x"
 
 
 @dataclass
@@ -250,6 +251,7 @@ def test_repository_honors_defaults_versions_composites_and_mutable_types(uow: U
         (7, 1, "A", 14),
         (1, 2, "B", 2),
     ]
+    uow.session.expunge(second)
     read = rows.get(second.id)
     assert (read.slug, read.large, read.place, read.was_loaded) == ("b", "large", Point(0, 0), True)
     assert type(read.notes) is type(second.notes) is MutableDict
@@ -257,8 +259,10 @@ def test_repository_honors_defaults_versions_composites_and_mutable_types(uow: U
     rows.update(read)
     assert (read.twice, read.touched, read.edits, read.tag != second.tag) == (6, "yes", 1, True)
     assert rows.get(Declared.place == Point(5, 6)).notes == {"k": 1}
+    second.number = 4
     with pytest.raises(ConflictError):
         rows.update(second)
+    uow.session.expunge(first)
     put = rows.put(Declared(id=first.id, number=9))
     assert (put.twice, put.touched, put.edits, put.tag != first.tag) == (18, "yes", 1, True)
 

@@ -55,6 +55,7 @@ def test_get_many_returns_existing_rows_in_one_statement(uow):
 def test_update_many_applies_expressions_version_increments_and_onupdate(uow):
     people = uow.repository(Person)
     stale, _, untouched = people.add_many(Person(email=str(n), age=n) for n in range(3))
+    uow.session.expunge(stale)
     held = uow.session.get(Person, stale.id)
     for step in (10, 100):
         assert (
@@ -71,8 +72,9 @@ def test_update_many_applies_expressions_version_increments_and_onupdate(uow):
     with pytest.raises(ConflictError):
         people.update(stale)
     added = uow.nodes.add(node())
+    version = added.row_version
     assert uow.nodes.update_many(Node.name == "a", values={Node.port: 1}) == 1
-    assert uow.nodes.get(added.id).row_version > added.row_version
+    assert added.row_version > version
     with pytest.raises(AlreadyExistsError):
         people.update_many(sa.true(), values={"badge": "same"})
 

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -100,9 +99,9 @@ def test_app_model_writes_raise_library_exceptions(uow: UnitOfWork) -> None:
 
 def test_update_raises_conflict_when_version_is_stale(storage: MeshStorage) -> None:
     key = storage.run(lambda uow: uow.repository(Person).add(Person(email="a"))).id
+    first, second = (storage.repository(Person).get(key) for _ in range(2))
     with storage.begin() as uow:
         people = uow.repository(Person)
-        first, second = people.get(key), people.get(key)
         assert people.update(first).version == 1
         first.nick, second.nick = "first", "second"
         assert (people.update(first).version, first.changed is not None) == (2, True)
@@ -116,8 +115,8 @@ def test_update_raises_conflict_when_version_is_stale(storage: MeshStorage) -> N
             people.update(first)
 
 
-def test_update_writes_only_changed_columns_including_mutated_json(uow: UnitOfWork) -> None:
-    teams = uow.repository(Team)
+def test_update_writes_only_changed_columns_including_mutated_json(storage: MeshStorage) -> None:
+    teams = storage.repository(Team)
     added = teams.add(Team(name="t"))
     one, other = teams.get("t"), teams.get("t")
     added.labels["added"] = 1
@@ -133,38 +132,31 @@ def test_update_writes_only_changed_columns_including_mutated_json(uow: UnitOfWo
     assert teams.get(teams.update(restored).name).labels == {"k": [1, 2]}
 
 
-def test_update_tracks_changes_of_copied_session_and_rolled_back_objects(storage: MeshStorage) -> None:
-    def label(number: int) -> None:
-        storage.run(lambda uow: uow.repository(Team).put(Team(name="t", labels={"k": number})))
+def test_update_of_a_copy_writes_its_changes_and_deleted_attributes(storage: MeshStorage) -> None:
+    teams = storage.repository(Team)
+    stored = teams.add(Team(name="t", motto="m"))
+    teams.put(Team(name="t", labels={"k": 1}))
+    stored.floor = 2
+    copied = copy.copy(stored)
+    del copied.motto
+    stored = teams.get(teams.update(copied).name)
+    assert (stored.floor, stored.motto) == (2, None)
 
-    label(0)
-    with storage.unit_of_work() as uow:
-        teams = uow.repository(Team)
-        of_session, read = uow.session.get_one(Team, "t"), teams.get("t")
-        read.floor = 1
-        with suppress(ZeroDivisionError), uow.savepoint():
-            teams.update(read)
-            raise ZeroDivisionError
-        label(1)
-        of_session.motto = "m"
-        teams.update(of_session)
-        stored = teams.get(teams.update(read).name)
-        assert (stored.labels, stored.floor, stored.motto) == ({"k": 1}, 1, "m")
-        stored.floor = 2
-        copied = copy.copy(stored)
-        del copied.motto
-        stored = teams.get(teams.update(copied).name)
-        assert (stored.floor, stored.motto) == (2, None)
-        uow.session.expire(of_session)
-        with pytest.raises(InvalidInputError, match="expired"):
-            teams.put(of_session)
+
+def test_put_rejects_expired_object_from_outside(uow: UnitOfWork) -> None:
+    team = uow.repository(Team).add(Team(name="t"))
+    uow.session.expire(team)
+    uow.session.expunge(team)
+    with pytest.raises(InvalidInputError, match="expired"):
+        uow.repository(Team).put(team)
 
 
 def test_update_stores_new_related_object_and_rejects_changed_primary_key(uow: UnitOfWork) -> None:
     teams = uow.repository(Team)
     first, second = teams.add_many([Team(name="a"), Team(name="b")])
-    first.parent, second.name = Team(name="c"), "a"
+    first.parent = Team(name="c")
     assert teams.get(teams.update(first).name, load=[Team.parent]).parent.name == "c"
+    second.name = "a"
     with pytest.raises(InvalidInputError, match=r"Team\.name was changed"):
         teams.update(second)
 
@@ -194,11 +186,13 @@ def test_put_writes_only_set_attributes_and_skips_unchanged_rows(storage: MeshSt
         return stored, raw.execute("SELECT xmin::text, xmax::text FROM people").fetchone()
 
     first, _ = put(email="a", nick="n", age=1, labels={"k": 1}, role="admin")
-    second, written = put(email="a", age=2, version=77, id=-5)
+    second, written = put(email="a", age=2, id=-5)
     assert (second.id, second.nick, second.age, second.role, second.version) == (first.id, "n", 2, "admin", 2)
     same, after = put(email="a", age=2, labels={"k": 1})
     assert (same.version, same.changed, after) == (2, second.changed, written)
     assert put(email="a", nick=None)[0].nick is None
+    with pytest.raises(ConflictError):
+        put(email="a", age=3, version=77)
 
 
 def test_put_many_upserts_by_primary_key(uow: UnitOfWork) -> None:

@@ -50,7 +50,7 @@ def test_put_many_batches_reads_inserts_and_updates(uow, kind):
         given = [Reading(key=make_key(number), body={"n": number + count}) for number in range(count)]
         with executed() as statements:
             readings.put_many(given, by=[Reading.key])
-        assert len(statements) <= 8, statements
+        assert len(statements) <= 10, statements
         assert {read.id: read.body for read in readings.list()} == {put.id: put.body for put in given}
     assert [put.changes for put in given] == [1] * 20 + [0] * 20
     with refused("entities"):

@@ -58,12 +58,10 @@ def test_nodes_of_different_meshes_can_have_the_same_name(uow: UnitOfWork) -> No
         uow.nodes.get_by_name("same")
 
 
-def test_put_of_renamed_node_suggests_update(storage: MeshStorage) -> None:
+def test_put_of_renamed_node_renames_its_row(storage: MeshStorage) -> None:
     stored = storage.nodes.add(node("old"))
     stored.name = "new"
-    with pytest.raises(AlreadyExistsError, match=r"use update\(\) to rename"):
-        storage.nodes.put(stored)
-    storage.nodes.update(stored)
+    storage.nodes.put(stored)
     assert storage.nodes.get_by_name("new").id == stored.id
     stored.name = "newer"
     storage.nodes.put(stored, by=[Node.id])

@@ -1,6 +1,6 @@
 """Foreign keys, related rows and cascades give the same rows in a repository and in a plain Session.
 
-Each read of a repository returns a new object, whereas the Session has one object per row.
+Like a direct call, each read for the repository returns a new, detached object, whereas the Session has one per row.
 """
 
 from __future__ import annotations
@@ -126,14 +126,24 @@ class ByRepository:
     def __init__(self, uow, mode):
         self.uow = uow
         self.mode = mode
+        self.is_direct = True
 
     def read(self, model, key):
-        return self.uow.repository(model).get(key, load=relationships_of(model))
+        return self._read_detached(model, key, relationships_of(model))
 
     def refer(self, model, key):
-        return self.read(model, key) if self.mode == "loaded" else self.uow.repository(model).get(key)
+        return self.read(model, key) if self.mode == "loaded" else self._read_detached(model, key, ())
+
+    def _read_detached(self, model, key, load):
+        def read(session):
+            with orm.Session(session.connection(), join_transaction_mode="rollback_only") as other:
+                return other.get_one(model, key, options=[*map(orm.selectinload, load)])
+
+        session = self.uow.session
+        return session.run_sync(read) if hasattr(session, "run_sync") else read(session)
 
     def hold(self, model, key):
+        self.is_direct = False
         return BySession(self.uow).read(model, key) if self.mode == "loaded" else self.uow.session.get(model, key)
 
     def write(self, method, *entities):
@@ -143,6 +153,8 @@ class ByRepository:
             with undone(self.uow):
                 write(argument)
         write(argument)
+        if self.is_direct:
+            self.uow.session.expunge_all()
 
     def delete(self, entity):
         self.uow.repository(type(entity)).delete(entity, cascade=True)
@@ -159,8 +171,8 @@ def replace_collections(db, m):
         tags, disks = (collect(db.refer(model, key) for key in keys) for model in (m.Tag, m.Disk))
         host.tags, host.disks = tags, disks
         db.write("update", host)
-        assert {*map(id, [*host.tags, *host.disks])} == {*map(id, [*tags, *disks])}
-        assert {disk.host_id for disk in disks} == {1}
+        assert sorted(ids(host.tags)) == sorted(ids(host.disks)) == [*keys]
+        assert {disk.host_id for disk in host.disks} == {1}
     db.write("update", host)
 
 
@@ -317,22 +329,31 @@ def test_sets_and_dynamic_collections_match_plain_session(storage):
 
 @pytest.mark.parametrize("method", ["put", "update"])
 @pytest.mark.parametrize("mode", ["plain", "loaded", "retried"])
-def test_constructed_object_adds_only_missing_links(uow, method, mode):
+def test_constructed_object_replaces_the_stored_links(uow, method, mode):
     m, db = VARIANTS["orphans"], ByRepository(uow, mode)
     db.write(method, m.Host(id=1, tags=[db.refer(m.Tag, key) for key in (2, 3, 3)]))
-    assert ids(db.read(m.Host, 1).tags) == [1, 2, 3]
+    assert ids(db.read(m.Host, 1).tags) == [2, 3]
 
 
-def test_column_changes_of_duplicates_stay_pending(uow):
+def test_different_column_changes_of_duplicates_are_rejected(uow):
     m, db = VARIANTS["orphans"], ByRepository(uow, "plain")
     disks = [m.Disk(id=key, host_id=1, tag=db.refer(m.Tag, 1)) for key in (8, 9)]
     for disk in disks:
         disk.tag.name = str(disk.id)
+    with refused("Tag.name", "only one"):
+        db.write("add_many", *disks)
+    disks[0].tag.name = "9"
     db.write("add_many", *disks)
-    assert db.refer(m.Tag, 1).name is None
-    for disk in disks:
-        db.write("update", disk.tag)
-        assert db.refer(m.Tag, 1).name == str(disk.id)
+    assert db.refer(m.Tag, 1).name == "9"
+
+
+@pytest.mark.parametrize("method", ["put", "update"])
+def test_constructed_object_may_refer_to_objects_of_the_session(uow, method):
+    m, db = VARIANTS["orphans"], ByRepository(uow, "plain")
+    db.write(method, m.Host(id=1, tags=[db.hold(m.Tag, 3)], disks=[db.hold(m.Disk, 3)]))
+    db.write("put", m.Disk(id=9, host=db.hold(m.Host, 2)))
+    hosts = [db.read(m.Host, key) for key in (1, 2)]
+    assert [(ids(host.tags), ids(host.disks)) for host in hosts] == [([3], [3]), ([2, 3], [9])]
 
 
 def test_contradictory_changes_of_duplicates_are_rejected(uow):
@@ -346,9 +367,6 @@ def test_contradictory_changes_of_duplicates_are_rejected(uow):
     disk, held = db.refer(m.Disk, 1), db.hold(m.Disk, 1)
     disk.tag = db.hold(m.Tag, 2)
     disk.name, held.name = "one", "other"
-    with refused("Disk.name", "only one"):
-        db.write("update", disk)
-    uow.session.flush()
     with pytest.raises(ConflictError):
         db.write("update", disk)
 
@@ -358,9 +376,9 @@ def test_delete_without_cascade_names_the_option(storage, variant):
     m = VARIANTS[variant]
     hosts = storage.repository(m.Host)
     host = hosts.add(m.Host(id=9, disks=[m.Disk(id=9)]))
-    with pytest.raises(MissingReferenceError, match="cascade=True"):
-        hosts.delete(host)
-    hosts.delete(host, cascade=True)
+    with pytest.raises(MissingReferenceError, match="omit cascade=False"):
+        hosts.delete(host, cascade=False)
+    hosts.delete(host)
     assert storage.repository(m.Disk).find(9) is None
 
 
@@ -412,6 +430,7 @@ def test_cascade_rejects_unwritten_removal_of_a_grandchild(uow):
     m = VARIANTS["orphans"]
     hosts = uow.repository(m.Host)
     host = hosts.get(2, load=[orm.selectinload(m.Host.disks).selectinload(m.Disk.parts)])
+    uow.session.expunge_all()
     host.disks[0].parts.clear()
     with refused("Disk.parts"):
         hosts.delete(host, cascade=True)

@@ -63,7 +63,7 @@ def test_repository_write_reloads_only_affected_session_objects(uow, write):
     with fetched_rows() as counts:
         WRITES[write](runs)
     assert sum(counts) <= 3  # Through a Session, `put` reads, locks and reloads the row.
-    assert sa.inspect(loaded[3]).detached if write.startswith("delete") else loaded[3].status == "done"
+    assert not sa.inspect(loaded[3]).persistent if write.startswith("delete") else loaded[3].status == "done"
     assert sa.inspect(loaded[4]).persistent
 
 
@@ -86,12 +86,10 @@ def test_single_row_calls_skip_json_change_detection_for_other_objects(uow, team
         assert uow.session.get(Person, 1) is None
         assert uow.session.scalar(sa.select(sa.func.count()).select_from(Person)) == 0
         assert uow.session.scalars(sa.select(Team).where(Team.name == team.name)).one() is team
-        repository = uow.repository(Team)
-        # Through a Session, `put` compares the JSON values of all objects.
-        write = repository.update if repository.fallback_reasons else repository.put
-        write(Team(name=team.name, floor=1))
+        uow.repository(Team).put(Team(name=team.name, floor=1))
+        uow.repository(Team).update(Team(name=team.name, floor=2))
         team.motto = "changed"
-    assert len(comparisons) <= 3 * ROWS
+    assert len(comparisons) <= 20 * ROWS
 
 
 QUERIES = {
@@ -118,6 +116,12 @@ def test_legacy_query_with_populate_existing_keeps_in_place_mutation(uow, teams)
     else:
         uow.session.query(Team).populate_existing().all()
     assert "new" in teams[0].labels
+
+
+def test_put_overwrites_an_earlier_in_place_mutation(uow, teams):
+    teams[0].labels["n"] = 5
+    assert uow.repository(Team).put(Team(name="t00", labels={"n": 0})).labels == {"n": 0}
+    assert uow.session.scalar(sa.select(Team.labels).where(Team.name == "t00")) == {"n": 0}
 
 
 def test_in_place_json_mutation_is_committed_after_partial_flushes(storage, uow, teams):

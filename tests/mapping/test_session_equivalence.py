@@ -74,10 +74,10 @@ DEFAULTS = ["none", "constant", "callable", "onupdate"]
 FAST_FEATURES = [
     *("library base", "dataclass", "version", "generated key", "server default", "sql default", "sql onupdate"),
     *("computed", "sequence", "deferred", "column_property", "undeclared default", "relationship"),
+    *("listeners", "session listener", "context default", "version generator", "unmapped column", "converted default"),
 ]
 SLOW_FEATURES = [
-    *("listeners", "session listener", "reconstructor", "mutable", "composite", "context default", "version generator"),
-    *("single table", "joined table", "unmapped column", "subquery property", "converted default"),
+    *("reconstructor", "mutable", "composite", "single table", "joined table", "subquery property"),
 ]
 
 
@@ -234,7 +234,7 @@ def visible(entity, *, is_read):
     )
 
 
-def play(repository, model, columns, steps):
+def play(repository, session, model, columns, steps):
     """Run the steps, and return the results observed after each step."""
 
     def values(choices, *, is_put=False):
@@ -271,6 +271,7 @@ def play(repository, model, columns, steps):
             repository.delete(key)
             keys.remove(key)
         load = [model.children] if hasattr(model, "children") else []
+        session.expunge_all()  # The rows are compared, and not the values that were assigned.
         listed = repository.list(model.n != 2, load=load)
         shown += [(visible(each, is_read=True), load and [child.id for child in each.children]) for each in listed]
     return shown
@@ -305,7 +306,7 @@ def compare(storage, columns, features, steps):
                 if "undeclared default" in features:
                     connection.execute(sa.text(f"ALTER TABLE {name} ALTER undeclared_default SET DEFAULT 5"))
                 repository = uow.repository(built.model) if by_repository else BySession(connection, built.model)
-                shown = play(repository, built.model, columns, steps)
+                shown = play(repository, uow.session, built.model, columns, steps)
                 tables = built.model.metadata.tables
                 rows = [
                     connection.scalars(sa.text(f"SELECT to_jsonb(t) FROM {each} t ORDER BY id")).all()

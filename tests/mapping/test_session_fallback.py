@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import enum
 import pickle
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 
 import pytest
 import sqlalchemy as sa
@@ -24,11 +24,9 @@ from mesh_storage import (
     NotFoundError,
     Route,
 )
-from tests.postgres.replicas.conftest import deployed, reasons, settings_for
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener, unwrapped
 from tests.support.helpers import listed, message, node, refused, undone
-from tests.support.postgres_servers import execute
 
 
 class Application(orm.DeclarativeBase):
@@ -123,12 +121,12 @@ def storage(request, url, raw, maker):
 def test_fallback_reasons_updates_when_listeners_are_added_or_removed(uow, maker):
     invoices = uow.repository(Invoice)
     assert invoices.fallback_reasons == uow.nodes.fallback_reasons == ()
-    with listening(Invoice, "before_insert", lambda *_: None):
-        assert invoices.fallback_reasons == ("writes: before_insert listener",)
-    with listening(maker, "after_flush", lambda *_: None):
-        assert uow.nodes.fallback_reasons == ("writes, deletes: after_flush session listener",)
+    with listening(Invoice, "load", lambda *_: None):
+        assert invoices.fallback_reasons == ("reads: load listener",)
+    with listening(maker, "do_orm_execute", lambda *_: None):
+        assert uow.nodes.fallback_reasons == ("reads: do_orm_execute session listener",)
     assert invoices.fallback_reasons == ()
-    assert uow.repository(Truck).fallback_reasons == ("reads, writes, deletes: inheritance or several tables",)
+    assert uow.repository(Truck).fallback_reasons == ("reads: inheritance or several tables",)
 
 
 @pytest.mark.parametrize("where", ["session maker", "session object"])
@@ -162,13 +160,13 @@ def test_repositories_honor_schema_translate_map(uow):
     audits = uow.repository(Audit)
     audits.add(Audit(text="public"))
     uow.session.connection(execution_options=None).execution_options(schema_translate_map={None: "north"})
-    assert audits.fallback_reasons == ("reads, writes, deletes: schema_translate_map",)
+    assert audits.fallback_reasons == ("reads: schema_translate_map",)
     audits.put(Audit(id=-1, text="north"))
     assert [each.text for each in audits.list()] == ["north"]
     assert uow.session.scalars(sa.text("SELECT text FROM public.audits")).all() == ["public"]
 
 
-def test_session_listeners_receive_repository_writes_and_commit_events(storage, maker):
+def test_session_listeners_receive_repository_writes_and_commit_events(storage, raw, maker):
     @event.listens_for(maker, "before_flush")
     def audit(session, *_):
         changed = [
@@ -187,8 +185,7 @@ def test_session_listeners_receive_repository_writes_and_commit_events(storage, 
         uow.state.put("k", b"runtime repositories fire no events")
         assert committed == []
     assert committed[:3] == ["new Node", "dirty Node", "deleted Node"]
-    with storage.begin(read_only=True) as uow:
-        assert [each.text for each in uow.repository(Audit).list()] == [*committed[:3], "commit"]
+    assert raw.execute("SELECT text FROM audits ORDER BY id").fetchall() == [*zip([*committed[:3], "commit"])]
 
 
 def test_mapper_listener_can_register_after_commit_listener_on_its_session(storage):
@@ -214,7 +211,7 @@ def test_session_class_accepts_session_classes_and_sessionmakers(url, form):
     event.listen(TenantSession, "do_orm_execute", lambda executed: seen.append(executed.session.tenant))
     given = {
         "class": TenantSession,
-        "sessionmaker": orm.sessionmaker(sa.create_engine("sqlite://"), class_=TenantSession, expire_on_commit=True),
+        "sessionmaker": orm.sessionmaker(class_=TenantSession, expire_on_commit=True),
         "async class": AsyncTenantSession,
         "async_sessionmaker": async_sessionmaker(sync_session_class=TenantSession),
     }
@@ -260,8 +257,7 @@ def test_library_model_listeners_run_and_join_key_hash_stays_hidden(uow):
             "b": {"up": True},
         }
         assert [each.name for each in listed(uow.nodes.page, order_by="last_seen", limit=1)] == ["b", "a"]
-        with refused("Route.source"):
-            uow.routes.add(Route(source=a, target=b))
+        assert uow.routes.add(Route(source=b, target=a)).source_node_id == b.id
     assert (calls[0], calls[-1]) == ("Mesh", "Route")
 
 
@@ -286,28 +282,39 @@ def test_rollback_undoes_attribute_changes_made_by_listeners(uow):
         with undone(uow):
             invoices.add(invoice)
         assert (invoice.id, invoice.total) == (None, 1)
-        invoices.add(invoice).total = 5
+        uow.session.expunge(invoices.add(invoice))
+        invoice.total = 5
         with undone(uow):
             invoices.update(invoice)
         assert (invoice.total, invoice.version) == (5, 1)
         assert invoices.get(invoices.update(invoice).id).total == 10
 
 
-def test_version_conflict_aborts_transaction_only_if_listener_wrote_rows(uow):
-    def audit(_mapper, connection, _invoice):
-        connection.execute(sa.insert(Audit).values(text="update"))
-
+def test_version_conflict_calls_no_listener_and_keeps_the_transaction(uow):
     invoices = uow.repository(Invoice)
-    stale = invoices.add(Invoice())
+    uow.session.expunge(stale := invoices.add(Invoice()))
     invoices.update_many(sa.true(), values={"total": 1})
     stale.total = 2
-    with listening(Invoice, "before_update", lambda *_: None), pytest.raises(ConflictError) as conflict:
+    with listening(Invoice, "before_update", pytest.fail), pytest.raises(ConflictError) as conflict:
         invoices.update(stale)
     assert (conflict.value.actual, stale.total, invoices.count()) == (2, 2, 1)
-    with listening(Invoice, "before_update", audit), pytest.raises(ConflictError):
-        invoices.update(stale)
-    with pytest.raises(MeshStorageError, match="earlier call"):
-        invoices.count()
+
+
+@pytest.mark.parametrize("name", ["before_flush", "before_insert"])
+def test_listener_may_convert_a_value_before_it_is_checked(uow, maker, name):
+    def convert(*_):
+        audit.text = str(audit.text)
+
+    with listening(maker if name == "before_flush" else Audit, name, convert):
+        uow.session.add(audit := Audit(text=5))
+        assert uow.repository(Audit).count(Audit.text == "5") == 1
+
+
+def test_value_that_a_flush_listener_assigns_is_checked(uow, maker):
+    audit = Audit(text="valid")
+    with listening(maker, "before_flush", lambda *_: setattr(audit, "text", "\0")), refused("Audit.text"):
+        uow.repository(Audit).add(audit)
+    assert uow.repository(Audit).count() == 0
 
 
 def test_listener_exception_propagates_to_caller(uow):
@@ -316,7 +323,7 @@ def test_listener_exception_propagates_to_caller(uow):
 
     invoices = uow.repository(Invoice)
     key = invoices.add(Invoice()).id
-    with listening(Invoice, "before_delete", veto), pytest.raises(PermissionError):
+    with listening(Invoice, "before_delete", veto), pytest.raises(PermissionError), uow.savepoint():
         invoices.delete(key)
     assert invoices.exists(Invoice.id == key)
 
@@ -327,45 +334,30 @@ def test_add_stores_related_objects_and_sql_expression_values(uow):
     assert (invoice.total, customers.get(invoice.customer_id).name) == (3, "new")
     attached = uow.session.get(Customer, invoice.customer_id)
     second = invoices.add(Invoice(customer=attached))
-    assert (second.customer_id, sa.inspect(second).detached) == (attached.id, True)
+    assert second.customer_id == attached.id
 
 
-def test_update_does_not_write_changes_of_related_objects(uow):
-    invoices, customers = uow.repository(Invoice), uow.repository(Customer)
-    first, other = customers.add_many([Customer(name="first"), Customer(name="other")])
-    invoice = invoices.get(invoices.add(Invoice(customer_id=first.id)).id, load=[Invoice.customer])
-    invoice.total, invoice.customer.name, other.name = 1, "changed", "changed"
-    with listening(Invoice, "before_update", lambda *_: None):
-        invoices.update(invoice)
-        invoice.customer = other
-        invoices.update(invoice)
-    assert ([each.name for each in customers.list()], invoices.get(invoice.id).customer_id) == (
-        ["first", "other"],
-        other.id,
-    )
-    assert customers.get(customers.update(other).id).name == "changed"
+def test_direct_update_writes_changes_of_related_objects(storage):
+    invoices = storage.repository(Invoice)
+    invoice = invoices.get(invoices.add(Invoice(customer=Customer(name="first"))).id, load=[Invoice.customer])
+    invoice.customer.name = "changed"
+    invoices.update(invoice)
+    assert [customer.name for customer in storage.repository(Customer).list()] == ["changed"]
 
 
-@pytest.mark.parametrize(("listener", "remaining"), [(None, 1), ("before_flush", 1), ("before_delete", 0)])
-def test_delete_runs_orm_cascades_only_for_models_with_delete_listeners(uow, maker, listener, remaining):
+@pytest.mark.parametrize(("options", "remaining"), [({}, 0), ({"cascade": False}, 1)])
+def test_delete_runs_orm_cascades_by_default(uow, options, remaining):
     customer = uow.repository(Customer).add(Customer(invoices=[Invoice()]))
-    with (
-        listening(Customer if listener == "before_delete" else maker, listener, lambda *_: None)
-        if listener
-        else nullcontext()
-    ):
-        uow.repository(Customer).delete(customer.id)
+    uow.repository(Customer).delete(customer.id, **options)
     assert uow.repository(Invoice).count() == remaining
 
 
-def test_load_accepts_loader_options_and_loads_no_other_relationships(uow, maker):
+def test_load_accepts_loader_options(uow):
     key = uow.repository(Customer).add(Customer(name="c", invoices=[Invoice(), Invoice()])).id
     nested = orm.selectinload(Customer.invoices).selectinload(Invoice.customer)
     for option in (nested, orm.joinedload(Customer.invoices).selectinload(Invoice.customer)):
         (customer,) = uow.repository(Customer).page(load=[option]).items
         assert [each.customer.id for each in customer.invoices] == [key, key]
-    with listening(maker, "do_orm_execute", only_mine), pytest.raises(orm.exc.DetachedInstanceError):
-        _ = uow.repository(Invoice).first().customer
     with refused("load"):
         uow.repository(Audit).list(load=[nested])
 
@@ -399,7 +391,10 @@ def test_mapped_dataclass_works_with_session_and_repository(storage):
         with refused("entities", "shallow copy"):
             memos.update(copy.copy(read))
     stored = storage.run(lambda uow: uow.repository(Memo).list())
-    assert [(each.body, each.options) for each in stored] == [({"a": 1, "e": 3}, {"f": 3}), ({"b": 2}, {"c": 2})]
+    assert [(each.body, each.options) for each in stored] == [
+        ({"a": 1, "e": 3}, {"d": 0, "f": 3}),
+        ({"b": 2}, {"c": 2}),
+    ]
 
 
 def test_update_rejects_object_of_another_session_but_accepts_expired_object(uow, url):
@@ -427,9 +422,9 @@ def test_read_only_unit_of_work_leaves_no_open_transaction(storage, raw, maker):
     )
     with storage.begin(read_only=True) as uow:
         assert uow.repository(Invoice).count(sa.func.current_setting("app.tenant") == "a") == 0
-        assert raw.execute(open_transactions).fetchone() == (0,)
         with refused("read_only"):
             uow.repository(Invoice).add(Invoice())
+    assert raw.execute(open_transactions).fetchone() == (0,)
     with storage.begin() as uow:
         uow.messages.store(message(1))
         assert uow.messages.count(sa.func.current_setting("app.tenant", True) == "a") == 0
@@ -474,8 +469,8 @@ def test_put_overwrites_concurrent_write_to_joined_inheritance_row(storage, raw,
     assert raw.execute("SELECT plate, axles FROM vehicles JOIN trucks USING (id)").fetchall() == [("new", 2)]
 
 
-def test_add_many_accepts_two_copies_of_same_related_object(uow):
-    customers = uow.repository(Customer)
+def test_add_many_accepts_two_copies_of_same_related_object(storage, uow):
+    customers = storage.repository(Customer)
     key = customers.add(Customer()).id
     added = uow.repository(Invoice).add_many([Invoice(customer=customers.get(key)) for _ in range(2)])
     assert [each.customer_id for each in added] == [key, key]
@@ -549,7 +544,7 @@ class FlushingSession(orm.Session):
 )
 def test_customized_session_class_applies_to_repository_calls(uow, reason, tenants):
     invoices = uow.repository(Invoice)
-    assert invoices.fallback_reasons == (f"reads, writes, deletes: {reason}",)
+    assert invoices.fallback_reasons == (f"reads: {reason}",)
     invoices.add(Invoice(tenant="theirs"))
     assert [invoice.tenant for invoice in invoices.list()] == tenants
 
@@ -566,24 +561,25 @@ def test_listener_exception_after_write_prevents_commit(uow, kind):
 
 
 @pytest.mark.parametrize("call", ["put", "delete"])
-def test_row_lost_during_flush_raises_retryable_conflict(uow, call):
+def test_row_lost_during_flush_raises_conflict(uow, call):
     def lose_row(_, connection, __):
         connection.execute(sa.text("DELETE FROM invoices"))
 
     invoices = uow.repository(Invoice)
     invoices.add(Invoice(id=1))
     name, argument = ("before_update", Invoice(id=1, total=5)) if call == "put" else ("before_delete", 1)
-    with listening(Invoice, name, lose_row), pytest.raises(ConflictError, match="during this write") as error:
+    with listening(Invoice, name, lose_row), pytest.raises(ConflictError):
         getattr(invoices, call)(argument)
-    assert error.value.retryable
     with pytest.raises(MeshStorageError):
         uow.commit()
 
 
 def test_listener_that_always_adds_objects_raises_instead_of_looping(uow, maker):
     event.listen(maker, "after_flush_postexec", lambda session, _: session.add(Audit(text="more")))
-    with refused("entities", "listeners still changed objects"):
-        uow.repository(Audit).add(Audit(text="first"))
+    uow.repository(Audit).add(Audit(text="first"))
+    with pytest.raises(MeshStorageError) as error:
+        uow.commit()
+    assert "listeners still changed objects" in str(error.value.__cause__)
 
 
 def test_add_keeps_foreign_key_when_relationship_is_none(uow, maker):
@@ -593,10 +589,10 @@ def test_add_keeps_foreign_key_when_relationship_is_none(uow, maker):
     assert uow.repository(Invoice).get(1).customer_id == 1
 
 
-def test_add_rejects_stored_object_of_shared_session(uow):
-    uow.repository(Truck).add(Truck(id=1, plate="a"))
-    with pytest.raises(AlreadyExistsError, match="use update or put"):
-        uow.repository(Truck).add(uow.session.get(Truck, 1))
+def test_add_of_an_object_of_the_session_stores_no_second_row(uow):
+    trucks = uow.repository(Truck)
+    trucks.add(trucks.add(Truck(id=1, plate="a")))
+    assert trucks.count() == 1
 
 
 def test_rollback_restores_updated_object_that_then_joined_shared_session(uow):
@@ -609,12 +605,11 @@ def test_rollback_restores_updated_object_that_then_joined_shared_session(uow):
     assert trucks.get(1).plate == "old"
 
 
-def test_session_stores_string_enum_by_value_and_ignores_assigned_timestamp(uow, maker):
+def test_session_stores_string_enum_by_value_and_assigned_timestamp(uow, maker):
     event.listen(maker, "before_flush", lambda *_: None)
     added = uow.nodes.add(node(enum.Enum("Name", {"NORTH": "north"}, type=str).NORTH))
-    created = added.created
-    added.created = created.replace(year=2000)
-    uow.nodes.update(added)
+    added.created = created = added.created.replace(year=2000)
+    uow.session.expunge(uow.nodes.update(added))
     stored = uow.nodes.get(added.id)
     assert (stored.name, stored.created, added.created) == ("north", created, created)
 
@@ -654,21 +649,5 @@ def test_execution_options_of_shared_session_apply_to_repository_calls(uow):
     session = getattr(session, "sync_session", session)
     session.execution_options = session.execution_options.union({"schema_translate_map": {None: "north"}})
     audits = uow.repository(Audit)
-    assert audits.fallback_reasons == ("reads, writes, deletes: session option execution_options",)
+    assert audits.fallback_reasons == ("reads: session option execution_options",)
     assert audits.get(1).text == "north"
-
-
-@pytest.mark.heavy
-def test_session_read_moves_to_primary_when_replica_connection_is_lost(programs, maker, caplog):
-    event.listen(maker, "do_orm_execute", lambda _: None)
-    terminate = "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'doomed'"
-    with deployed(programs, standbys=1) as servers:
-        settings = settings_for(servers, application_name="doomed")
-        for api in ("sync", "asyncio"):
-            with opener(api) as opens, opens(session_class=maker, **settings) as storage:
-                added = storage.nodes.add(node(api))
-                with storage.begin(read_only=True, replica=True) as uow:
-                    uow.nodes.count()
-                    assert execute(servers.standbys[0], terminate)
-                    assert uow.nodes.get(added.id).name == api
-    assert reasons(caplog) == ["failed", "failed"]

@@ -22,7 +22,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 from tests.schema.alembic_environment import engine_of
 from tests.support.both_apis import opener, unwrapped
 
-WAYS = ["fast path", "fallback", "tracking", "uow.session"]
+WAYS = ["repository", "uow.session"]
 
 
 @dataclass
@@ -80,7 +80,7 @@ def define_site(url):
     """Return a function that defines a model. A changed default would outlive its test in a shared one."""
     engine = engine_of(url)
 
-    def define(kind, way="fast path", **options):
+    def define(kind, **options):
         class Base(DeclarativeBase):
             pass
 
@@ -92,8 +92,6 @@ def define_site(url):
             version = mapped_column(sa.Integer, nullable=False)
             __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
 
-        if way == "fallback":
-            sa.event.listen(Site, "before_update", lambda *_: None)
         Base.metadata.create_all(engine)
         return Site
 
@@ -101,7 +99,7 @@ def define_site(url):
 
 
 def add(storage, way, *sites):
-    with storage.begin(track_changes=way == "tracking") as uow:
+    with storage.begin() as uow:
         if way == "uow.session":
             uow.session.add_all(sites)
         else:
@@ -110,13 +108,11 @@ def add(storage, way, *sites):
 
 
 def rename(storage, way, model):
-    with storage.begin(track_changes=way == "tracking") as uow:
+    with storage.begin() as uow:
         sites = uow.repository(model).list()
         for site in sites:
-            if way == "uow.session":
-                uow.session.add(site)
             site.name = uuid4().hex
-            if way in ("fast path", "fallback"):
+            if way == "repository":
                 uow.repository(model).update(site)
     return sites
 
@@ -198,7 +194,7 @@ def test_change_of_a_default_alters_neither_another_object_nor_a_later_row(
     create_type, value = column
     expected = describe(value)
     default = (lambda: value) if is_function else value
-    model = define_site(create_type(), way, default=default, onupdate=default)
+    model = define_site(create_type(), default=default, onupdate=default)
 
     first, *others = add(storage, way, *(model() for _ in range(count)))
     change_every_part(first.data)
@@ -268,11 +264,10 @@ def test_mutable_model_from_a_function_keeps_its_identity(add_default):
     assert add_default(tracked_options(), lambda: created)[0] is created
 
 
-@pytest.mark.parametrize("way", WAYS[:3])
-def test_put_copies_the_default_of_its_unique_key(storage, define_site, way):
+def test_put_copies_the_default_of_its_unique_key(storage, define_site):
     default = []
-    model = define_site(decorate(JSONB, list, list), way, default=default, unique=True)
-    with storage.begin(track_changes=way == "tracking") as uow:
+    model = define_site(decorate(JSONB, list, list), default=default, unique=True)
+    with storage.begin() as uow:
         uow.repository(model).put(model(), by=[model.data]).data.append("ams")
     assert default == []
 
@@ -306,7 +301,7 @@ def test_default_from_the_execution_context_is_copied(storage, define_site):
 
 @pytest.mark.parametrize("way", WAYS)
 def test_untouched_default_causes_no_update_and_no_warning(storage, define_site, way, caplog):
-    model = define_site(JSONB, way, default={"tags": []})
+    model = define_site(JSONB, default={"tags": []})
     (site,) = add(storage, way, model())
     storage.repository(model).update(site)
     assert storage.repository(model).get(site.id).version == 1
@@ -324,19 +319,19 @@ def test_mutable_dict_still_reports_its_changes(storage, define_site):
 
 @pytest.mark.parametrize("way", WAYS)
 def test_object_keeps_the_value_that_the_caller_supplied(storage, define_site, way):
-    model = define_site(pickled_json(), way, default={})
+    model = define_site(pickled_json(), default={})
     data = {}
     (site, _) = add(storage, way, model(data=data), model())
     assert site.data is data
 
 
-@pytest.fixture(params=["fast path", "tracking"])
-def add_default(request, storage, define_site):
+@pytest.fixture
+def add_default(storage, define_site):
     """Return a function that adds a row with a default. It returns the object's value, and the value read back."""
 
     def add_row(kind, default):
         model = define_site(kind, default=default)
-        (site,) = add(storage, request.param, model())
+        (site,) = add(storage, "repository", model())
         return site.data, *read_data(storage, model)
 
     return add_row
@@ -448,15 +443,15 @@ class ReportingList(list):
         self.owner.changed()
 
 
-@pytest.mark.parametrize(("is_function", "expected"), [(False, []), (True, ["edge"])])
-def test_members_of_a_mutable_model_need_a_default_function(storage, define_site, is_function, expected):
+@pytest.mark.parametrize("is_function", [False, True])
+def test_change_of_a_member_of_a_mutable_model_is_stored(storage, define_site, is_function):
     kind = NestedOptions.as_mutable(decorate(JSONB, NestedOptions.model_dump, NestedOptions.model_validate))
     model = define_site(kind, default=NestedOptions if is_function else NestedOptions())
     with storage.begin() as uow:
         uow.session.add(site := model())
         uow.session.flush()
         site.data.tags.append("edge")
-    assert [data.tags for data in read_data(storage, model)] == [expected]
+    assert [data.tags for data in read_data(storage, model)] == [["edge"]]
 
 
 def test_dataclass_objects_are_independent_only_with_a_default_factory():

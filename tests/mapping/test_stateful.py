@@ -50,6 +50,7 @@ def test_repository_matches_plain_session_under_random_operations(url: str, mesh
         def both(self, ours: Any, theirs: Any) -> None:
             """Run the repository call and the Session call in savepoints, and compare their results."""
             outcomes: list[Any] = []
+            self.uow.session.expunge_all()  # SQLAlchemy would warn of a second object with a key.
             for savepoint, work in ((self.uow.savepoint, ours), (self.session.begin_nested, theirs)):
                 try:
                     with savepoint():

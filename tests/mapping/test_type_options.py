@@ -135,6 +135,7 @@ def observe(storage, column_type, values, *, is_key, by_session):
             .scalars()
             .all()
         )
+        uow.session.expunge_all()
         return stored, [repr(row.x) for row in rows.list()]
 
 

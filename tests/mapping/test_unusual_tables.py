@@ -148,17 +148,17 @@ def test_put_works_with_deferrable_unique_constraint(storage):
         first = seats.put(Seat(rank=1, owner="a"), by=[Seat.rank])
         again, new = seats.put_many([Seat(rank=1, owner="b"), Seat(rank=2)], by=[Seat.rank])
         assert (again.id, seats.get(first.id).owner) == (first.id, "b")
+        uow.session.execute(sa.text("SET CONSTRAINTS ALL DEFERRED"))
         seats.put_many([Seat(id=first.id, rank=2), Seat(id=new.id, rank=1), Seat(id=-1, rank=3)])
         assert [each.id for each in seats.stream(order_by=Seat.rank)] == [new.id, first.id, -1]
     with pytest.raises(AlreadyExistsError):
         storage.run(lambda uow: uow.repository(Seat).put(Seat(id=-2, rank=3)))
 
 
-@pytest.mark.usefixtures("deferrable")
-def test_concurrent_puts_by_deferrable_key_return_same_rows(storage):
+def test_concurrent_puts_by_deferred_key_return_same_rows(storage):
     def put():
-        with storage.begin() as uow:
-            return [each.id for each in uow.repository(Seat).put_many([Seat(rank=n) for n in ranks], by=[Seat.rank])]
+        articles = [Article(slug=uuid.uuid4().hex, rank=rank) for rank in ranks]
+        return [article.slug for article in storage.repository(Article).put_many(articles, by=[Article.rank])]
 
     for start in range(0, 50, 5):
         ranks = range(start, start + 5)
@@ -192,7 +192,9 @@ def test_put_many_rejects_keys_that_postgres_considers_equal(storage, name, spel
     if exists:
         storage.run(lambda uow: uow.repository(Channel).add(Channel(**{name: spellings[0]})))
     twins = [Channel(**{name: key}, note=note) for key, note in zip(spellings, "ab", strict=True)]
-    with refused("entities"), storage.begin() as uow:
+    # Only the server knows that these spellings are equal.
+    is_unnoticed = name == "address" and not exists
+    with pytest.raises(AlreadyExistsError) if is_unnoticed else refused("entities"), storage.begin() as uow:
         uow.repository(Channel).put_many(twins, by=[getattr(Channel, name)])
     assert storage.run(lambda uow: [each.note for each in uow.repository(Channel).stream()]) == [""] * exists
 
@@ -357,34 +359,13 @@ def test_get_many_returns_loosely_matched_row_under_its_stored_key(uow):
 def test_update_compares_version_from_before_application_assigned_it(uow):
     countries = uow.repository(Country)
     current = countries.add(Country(code="deu"))
+    uow.session.expunge(current)
     stale = countries.get("deu")
+    uow.session.expunge(stale)
     current.edition = stale.edition = 2
     assert countries.update(current).edition == 2
     with pytest.raises(ConflictError, match="read in version 1, but has version 2"):
         countries.update(stale)
-
-
-@pytest.mark.parametrize("call", ["add", "put", "update", "update_many"])
-def test_default_that_only_server_can_convert_falls_back_to_session(uow, base, call):
-    # The fallback is remembered per model, so each case needs its own.
-    class LooseSeat(base):
-        __tablename__ = Seat.__tablename__
-        id: Mapped[int] = mapped_column(primary_key=True)
-        rank: Mapped[int] = mapped_column(default=lambda: "7", onupdate=lambda: "7")
-        owner: Mapped[str]
-
-    seats = uow.repository(LooseSeat)
-    if call.startswith("update"):
-        seats.add(LooseSeat(id=1, rank=1, owner="old"))
-    assert seats.fallback_reasons == ()
-    if call == "update_many":
-        seats.update_many(sa.true(), values={"owner": "new"})
-    else:
-        seat = seats.find(1) or LooseSeat(id=1)
-        seat.owner = "new"
-        getattr(seats, call)(seat)
-    assert [(seat.rank, seat.owner) for seat in seats.list()] == [(7, "new")]
-    assert seats.fallback_reasons == ("writes: default of LooseSeat.rank needs a conversion",)
 
 
 @pytest.mark.parametrize(

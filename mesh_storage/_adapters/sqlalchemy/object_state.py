@@ -75,14 +75,17 @@ class Snapshot:
         "_queued",
         "fingerprints",
         "has_joined",
+        "is_inserted",
         "values",
     )
 
     def __init__(self, state: _State) -> None:
         self.has_joined = False
         """Whether the object has been passed to a write, or has joined the session."""
+        self.is_inserted = False
         self.fingerprints: Mapping[str, bytes] | None = None
         self.values = values = state.dict.copy()
+        del values[state.manager.STATE_ATTR]  # It is the weak key of this snapshot.
         self._key = state.key
         self._originals = state.committed_state.copy()
         self._expired = (*state.expired_attributes,)
@@ -97,15 +100,27 @@ class Snapshot:
             elif not is_loadable and name in self._originals:
                 self._originals[name] = _copy_queue(self._originals[name])
 
-    def put_back(self, name: str, member: Any) -> None:
-        """Add a member that `pop` has removed before it fired the event."""
-        if name in self._members and not any(member is known for known in self._members[name]):
+    def keep_generated(self, name: str, value: Any) -> None:
+        """Add a value that the caller has not assigned."""
+        self.values[name] = value
+        self._originals.pop(name, None)
+
+    def revert(self, name: str, member: Any, *, is_removal: bool) -> None:
+        """Leave out a change that precedes its event, as with `pop` and in a collection that is never loaded."""
+        if hasattr(queue := self._originals.get(name), "added_items"):
+            if is_removal and member not in queue.deleted_items:
+                queue.added_items.add(member)
+            else:
+                (queue.deleted_items if is_removal else queue.added_items).discard(member)
+            if not (queue.added_items or queue.deleted_items):
+                del self._originals[name], self.values[name]
+        elif is_removal and name in self._members and not any(member is known for known in self._members[name]):
             self._members[name].append(member)
 
     def restore(self, state: _State) -> None:
         make_transient(state.obj())  # Unlike `expunge`, this does not cascade, and it also revives a deleted object.
         for live, saved in (
-            (state.dict, self.values),
+            (state.dict, {**self.values, state.manager.STATE_ATTR: state}),
             (state.committed_state, self._originals),
             (state.parents, self._parents),
             (state._pending_mutations, self._queued),

@@ -44,6 +44,11 @@ class RelationshipChange:
         return name if isinstance(name, str) else None
 
     @property
+    def is_cleared(self) -> bool:
+        """Whether None was assigned, even if the former object is unknown."""
+        return self.is_loaded and self._value is None and self._name in self.state.committed_state
+
+    @property
     def current(self) -> list[State]:
         """The related objects after the change."""
         return [*self.unchanged, *self.added]

@@ -11,10 +11,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import psycopg
+from sqlalchemy.exc import StatementError
 
-from mesh_storage._mapping.column_codecs import ColumnCodec
+from mesh_storage._mapping.column_codecs import ColumnCodec, is_sql
+from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._postgres.error_translation import QUOTED
-from mesh_storage.errors import InvalidInputError
+from mesh_storage.errors import InvalidInputError, MeshStorageError
 
 _DATA_EXCEPTION = "22"
 _PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")
@@ -22,11 +24,18 @@ _PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")
 
 
 def with_field(
-    error: InvalidInputError, columns: Mapping[str, ColumnCodec], rows: Sequence[Mapping[str, Any]]
+    error: MeshStorageError, model: ModelInfo[Any], rows: Sequence[Mapping[str, Any]]
 ) -> InvalidInputError | None:
     """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
     cause = error.__cause__
-    if error.field is not None or not isinstance(cause, psycopg.Error):
+    if not isinstance(cause, StatementError) and not (isinstance(error, InvalidInputError) and error.field is None):
+        return None
+    columns = {name: model.values[name] for name in model.checked_columns}
+    try:
+        sent = {name: _encode(codec, [row[name] for row in rows if name in row]) for name, codec in columns.items()}
+    except InvalidInputError as invalid:
+        return invalid
+    if not isinstance(cause, psycopg.Error):
         return None
     diag = cause.diag
     # An error from other code, such as a trigger, cannot be traced to an attribute.
@@ -34,7 +43,6 @@ def with_field(
         return None
     if not (diag.datatype_name or (cause.sqlstate or "").startswith(_DATA_EXCEPTION)):
         return None
-    sent = {name: [row[name] for row in rows if isinstance(row.get(name), str)] for name in columns}
     quoted = QUOTED.search(diag.message_primary or "")
     unquoted = QUOTED.sub("", diag.message_primary or "")
     words = {diag.datatype_name, *re.findall(r"\w+", unquoted), (diag.source_file or "").removesuffix(".c")}
@@ -59,3 +67,8 @@ def with_field(
         sqlstate=error.sqlstate,
         constraint=error.constraint,
     )
+
+
+def _encode(codec: ColumnCodec, values: list[Any]) -> list[str]:
+    given = (value for value in values if (codec.is_decorated or value is not None) and not is_sql(value.__class__))
+    return [text for text in map(codec.send, given) if isinstance(text, str)]

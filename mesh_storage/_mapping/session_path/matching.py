@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
+from zlib import crc32
 
+import sqlalchemy as sa
 from sqlalchemy.orm import MANYTOONE, Session
 from sqlalchemy.orm.attributes import instance_state
 
@@ -20,6 +22,9 @@ from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 
 Found = tuple[Any, dict[str, Any]]
 """An object, and the values of its stored row."""
+_LOCK_SPACE = 0x6D657368
+_MAX_LOCKS = 1024
+"""Keys share this many advisory locks, so that a large batch cannot fill the server's lock table."""
 
 
 def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count: bool) -> tuple[list[Any], list[Found]]:
@@ -47,8 +52,12 @@ def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count:
         normalized = repr([writing.canonical(model, name, value) for name, value in key.items()])
         if keyed.setdefault(normalized, entity) is not entity:
             raise preparer.duplicate_key(by)
+    _lock_deferred_keys(session, entities[0], by, keyed)
     found = _find_rows(session, [keyed[key] for key in sorted(keyed)], by, lock=False)
     found = _prefer_own_rows(session, found, by)
+    matched = [repr(get_row_key(entity, row)) for entity, row in found if row]
+    if len({*matched}) < len(matched):  # The server considers two of the keys equal.
+        raise preparer_of(model_of(entities[0].__class__)).duplicate_key(by)
     for entity, row in found:
         _check_version(entity, row)
     return new + [entity for entity, row in found if not row], [pair for pair in found if pair[1]]
@@ -72,12 +81,39 @@ def find_differences(entity: Any, row: dict[str, Any]) -> dict[str, Any]:
     return writing.find_differences(model, preparer_of(model).replaced_values(entity), row)
 
 
+def get_row_key(entity: Any, row: dict[str, Any]) -> Any:
+    """Return the identity key of a row."""
+    model = model_of(entity.__class__)
+    return model.mapper.identity_key_from_primary_key(tuple(row[name] for name in model.keys))
+
+
+def check_class(entity: Any, row: dict[str, Any]) -> None:
+    """Refuse to overwrite the row of another class of the same hierarchy."""
+    model = model_of(entity.__class__)
+    for name, column in model.columns.items() if model.mapper.polymorphic_on is not None else ():
+        stored = model.mapper.polymorphic_map.get(row[name]) if column is model.mapper.polymorphic_on else None
+        if stored not in (None, model.mapper):
+            raise AlreadyExistsError(
+                f"the row of this {model.name} is a {stored.class_.__name__}; delete that row first"
+            )
+
+
+def _lock_deferred_keys(session: Session, entity: Any, by: Names, keys: Collection[str]) -> None:
+    """Make concurrent calls take turns if only the commit would report that both have inserted a key."""
+    model = model_of(entity.__class__)
+    if keys and preparer_of(model).columns.deferred.intersection(by):
+        hashes = sorted({crc32(f"{model.table.fullname}{key}".encode()) % _MAX_LOCKS for key in keys})
+        lock = sa.func.pg_advisory_xact_lock(_LOCK_SPACE, sa.func.unnest(sa.literal(hashes, sa.ARRAY(sa.Integer))))
+        session.execute(sa.select(lock))
+
+
 def _check_version(entity: Any, row: dict[str, Any]) -> None:
     preparer = preparer_of(model_of(entity.__class__))
     # If the application assigns the versions, a constructed object has the new one.
     is_known = instance_state(entity).has_identity or preparer.columns.version in preparer.columns.fixed
     if row and is_known and (expected := preparer.find_expected_version(entity)) is not None:
-        if find_differences(entity, row):
+        # The version of an object says nothing about another row, such as that of a copy in another database.
+        if instance_state(entity).key in (None, get_row_key(entity, row)) and find_differences(entity, row):
             preparer.check_version(expected, row)
 
 

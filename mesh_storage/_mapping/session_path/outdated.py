@@ -14,7 +14,7 @@ from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy.orm import MANYTOONE, ONETOMANY, InstanceState, RelationshipProperty, Session
-from sqlalchemy.orm.attributes import flag_modified, instance_state
+from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import forget_load_options, forget_polymorphic_options, originals_of, parents_of
 from mesh_storage._adapters.sqlalchemy.object_state import retire
@@ -23,6 +23,7 @@ from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import Loaded, list_cascade, list_loaded, list_members, list_related
 from mesh_storage._mapping.session_path.bulk_refresh import list_current_columns, reload_columns
 from mesh_storage._mapping.session_path.reading import fetch_unique, list_entities, load_whole, sort_collections
+from mesh_storage._mapping.stale_relationships import is_contradicted, list_joined
 from mesh_storage._mapping.write_values import preparer_of
 
 _State = InstanceState[Any]
@@ -121,11 +122,18 @@ class OutdatedObjects:
     def unload_cascades(self, entities: Iterable[Any], *, only_outdated: bool) -> None:
         """Make a deletion load the children again, because they may now have another parent."""
         reached = list_cascade({*map(instance_state, entities)})
+        left: list[tuple[Any, RelationshipProperty[Any]]] = []
         for state, link in list_loaded(reached & self.relationships if only_outdated else reached):
             is_followed = link.cascade.delete or link.direction is not MANYTOONE
             if is_followed and state.persistent and not link.viewonly and link.key not in originals_of(state):
+                if link.uselist and is_contradicted(state.dict, link):
+                    left.append((state.obj(), link))
                 self._session.expire(state.obj(), [link.key])
                 forget_load_options(state)  # A filtered `load=` must not limit the cascade.
+        for entity, link in left:  # The database does not know of a move that is still pending.
+            self.reload([(instance_state(entity), link)])
+            self.renew_columns(list_members([(instance_state(entity), link)]))
+            set_committed_value(entity, link.key, list_joined(vars(entity), link))
 
 
 def list_unchanged_columns(state: _State) -> set[str]:

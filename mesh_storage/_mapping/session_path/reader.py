@@ -39,6 +39,10 @@ class Reader(Generic[M]):
 
     def find(self, key: Sequence[Any]) -> M | None:
         """Query the row. `Session.get` would return a known object without `load`, and even if its row is gone."""
+        # If the server returns the key in another form, the query builds a second object, which must be current too.
+        if not self.model.has_plain_key and self.model.documents:
+            known = self.session.identity_map.get(self.model.mapper.identity_key_from_primary_key((*key,)))
+            self.session.autoflush_with([] if known is None else [known])
         statement = cached((self.model, "session", self.for_update), self._select_by_key)
         parameters = {internal("key", number): value for number, value in enumerate(key)}
         rows = self._execute(statement.options(*map(load_whole, self.load)) if self.load else statement, parameters)

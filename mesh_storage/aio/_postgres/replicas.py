@@ -290,10 +290,10 @@ class AsyncReplicaReader:
         """Move a transaction to the primary after a replica error, if possible, and return whether it was moved.
 
         At READ COMMITTED the move is invisible, because each statement takes a new snapshot and the primary has the
-        newest data. At higher isolation levels, a transaction can move only on its first statement. A transaction that
-        has an ORM session never moves.
+        newest data. At higher isolation levels, a transaction can move only on its first statement. A transaction whose
+        connection SQLAlchemy has used never moves.
         """
-        if failed.failure is not error or failed.session is not None or failed.connection.is_overdue:
+        if failed.failure is not error or failed.connection.is_shared or failed.connection.is_overdue:
             return False
         if not is_of_replica(error):
             return False

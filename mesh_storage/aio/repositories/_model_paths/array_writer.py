@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Container
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Generic
 
 from sqlalchemy.orm.attributes import instance_state
@@ -11,14 +13,17 @@ from sqlalchemy.orm.attributes import instance_state
 from mesh_storage._mapping import array_writes
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.column_defaults import Names
+from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import M, ModelInfo
 from mesh_storage._mapping.session_path.writing import find_differences
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.statement import Row
 from mesh_storage.aio._postgres.session import session_of
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.errors import MeshStorageError
+from mesh_storage.errors import Committed, MeshStorageError
 from mesh_storage.models.hidden_attributes import list_hidden
+
+_get_id = itemgetter("id")
 
 
 def fits_arrays(model: ModelInfo[Any], entities: list[Any]) -> bool:
@@ -48,7 +53,8 @@ class AsyncArrayWriter(Generic[M]):
         by_id = {row[0]: row for row in self._model.read(rows)}
         if len(rows) < len(entities):
             message = f"a trigger skipped the insert of a {self._model.name}, so the call cannot return its row"
-            raise self._transaction.fail(MeshStorageError(message))
+            committed: Committed = "unknown" if self._transaction.is_idle() else "no"
+            raise self._transaction.fail(MeshStorageError(message, committed=committed))
         # Only a trigger could have changed an id.
         self._fill(entities, [by_id.get(vars(entity)["id"]) or rows[n] for n, entity in enumerate(entities)])
         if self._has_session():
@@ -79,21 +85,26 @@ class AsyncArrayWriter(Generic[M]):
         for number in new:
             vars(entities[number]).update(keys[number])
         added = [entities[number] for number in new]
-        steps = [array_writes.insert(model, added, skips_existing=True)] if added else []
-        steps += [array_writes.update(model, by, sorted(rows, key=lambda row: row["id"])) for rows in changed.values()]
-        written: dict[str, Row] = {}
-        for step in steps:
-            written |= {row[0]: row for row in model.read(await self._transaction.fetch_all(*step))}
+        updates = [array_writes.update(model, by, sorted(rows, key=_get_id)) for rows in changed.values()]
+        written = await self._write([array_writes.insert(model, added, skips_existing=True)] if added else [])
+        if len(updates) > 1:
+            await self._transaction.fetch_all(*array_writes.lock(model, sorted(chain(*changed.values()), key=_get_id)))
+        written |= await self._write(updates)
         if len(written) < len(added) + sum(map(len, changed.values())):
             return None
         rows = [found.get(number) or (vars(entity)["id"],) for number, entity in enumerate(entities)]
-        self._fill(entities, [written.get(row[0], row) for row in rows])
+        self._fill(entities, [written.get(row[0], row) for row in rows], found)
         if not self._has_session():
             return entities
         stored = session_of(self._transaction).join_loaded(model, entities, is_refresh=True)
         copies = (entity for entity, own in zip(entities, stored, strict=True) if own is not entity)
         self._transaction.scopes.followed.update(map(instance_state, copies))
         return stored
+
+    async def _write(self, statements: list[Bound]) -> dict[str, Row]:
+        """Execute the statements, and return their rows by id."""
+        results = [await self._transaction.fetch_all(*statement) for statement in statements]
+        return {row[0]: row for rows in results for row in self._model.read(rows)}
 
     async def _find(self, by: Names, keys: list[dict[str, Any]]) -> dict[int, Row]:
         """Return the stored rows by the index of their key."""
@@ -109,10 +120,10 @@ class AsyncArrayWriter(Generic[M]):
             found |= {numbers[row[-1]]: row for row in model.read(await self._transaction.fetch_all(*query))}
         return found
 
-    def _fill(self, entities: list[M], rows: list[Row]) -> None:
+    def _fill(self, entities: list[M], rows: list[Row], found: Container[int] = ()) -> None:
         if self._transaction.needs_begin:  # Otherwise, the write has committed.
-            for state in map(instance_state, entities):
-                self._transaction.scopes.note_joining(state)
+            for number, state in enumerate(map(instance_state, entities)):
+                self._transaction.scopes.note_joining(state, is_inserted=number not in found)
         array_writes.fill(self._model, entities, rows)
 
     def _has_session(self) -> bool:
