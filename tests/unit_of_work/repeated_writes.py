@@ -5,7 +5,7 @@ from itertools import product
 
 from sqlalchemy import inspect, select
 
-from mesh_storage import MeshStorageError
+from mesh_storage import InvalidInputError, MeshStorageError
 
 ROLLBACKS = ["block", "rollback", "savepoint", "begin_nested"]
 _KEYED = ["constructed with its key", "inspected", "read"]
@@ -25,6 +25,10 @@ class RolledBackError(Exception):
 def repeat(storage, write, rollback, *, meanwhile=lambda: None):
     """Roll back two attempts of `write`, or none if `rollback` is None. Commit one, and return its error's class."""
 
+    def attempt(uow):
+        with suppress(InvalidInputError):  # The last attempt must then raise it too.
+            write(uow)
+
     @contextmanager
     def rolled_back(uow):
         if rollback == "rollback":
@@ -37,13 +41,13 @@ def repeat(storage, write, rollback, *, meanwhile=lambda: None):
 
     for _ in range(2 if rollback == "block" else 0):
         with suppress(RolledBackError), storage.begin() as uow:
-            write(uow)
+            attempt(uow)
             raise RolledBackError
     try:
         with storage.begin() as uow:
             for _ in range(0 if rollback in (None, "block") else 2):
                 with rolled_back(uow):
-                    write(uow)
+                    attempt(uow)
             meanwhile()
             write(uow)
     except MeshStorageError as error:
