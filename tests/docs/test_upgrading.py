@@ -136,6 +136,11 @@ def test_resent_copy_belongs_to_the_selected_tenant(tmp_path):
     assert result.stdout.splitlines()[-2:] == ["red [b'red']", "blue [b'blue']"], result.stderr
 
 
+def with_tracking(program, version):
+    """Give a program the arguments with which this release writes the edits of a unit of work."""
+    return f"tracking = { ({'track_changes': True} if version else {}) }\n{program}"
+
+
 SHARE_A_DEFAULT = """
 import sys
 
@@ -158,7 +163,7 @@ with MeshStorage.open() as storage:
     with storage.begin() as uow:
         Base.metadata.create_all(uow.session.connection())
     for name in ("ada", "bob", "eve"):
-        with storage.begin() as uow:
+        with storage.begin(**tracking) as uow:
             site = uow.repository(Site).add(Site())
             site.data[name] = {"ada": 1, "bob": 2, "eve": 3}[name]
             site.tags.append(name)
@@ -170,7 +175,8 @@ with MeshStorage.open() as storage:
 def test_default_check_lists_the_values_that_reached_later_rows(mesh_storage_url, raw, tmp_path, version, expected):
     if version:
         extract_commit(RELEASES[version][0], tmp_path)  # The program imports the package in its directory.
-    assert run("python", "-c", SHARE_A_DEFAULT, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url) == (0, "")
+    program = with_tracking(SHARE_A_DEFAULT, version)
+    assert run("python", "-c", program, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url) == (0, "")
     query = find_statement("Rows that hold another row's data", 1)
     raw.execute("INSERT INTO sites (data) VALUES ('null'), ('[]'), (NULL)")
     for column in ("data", "tags"):
@@ -419,7 +425,7 @@ def delete_orphans(uow):
 with MeshStorage.open() as storage:
     storage.run(lambda uow: uow.session.execute(sa.text("INSERT INTO payments (reference) VALUES ('restart')")))
     for write in (delete_orphans, lambda uow: uow.repository(Reading).add(Reading(host=read_host(1)))):
-        with storage.begin() as uow:
+        with storage.begin(**tracking) as uow:
             write(uow)
             try:
                 uow.rollback()
@@ -453,7 +459,8 @@ def test_checks_from_0_10_4_find_each_kind_of_damage(mesh_storage_url, raw, tmp_
     if version:
         extract_commit(RELEASES[version][0], tmp_path)
     raw.execute(TABLES_FOR_0_10_4)
-    status, said = run("python", "-c", RESTART_AND_ROLL_BACK, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
+    program = with_tracking(RESTART_AND_ROLL_BACK, version)
+    status, said = run("python", "-c", program, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, said
     messages = re.search(r"If it logs, look for\s`(.*?)` and `(.*?)`", (DOCS / "upgrading.md").read_text()).groups()
     found = [
