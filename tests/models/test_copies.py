@@ -3,6 +3,7 @@
 import pytest
 
 from mesh_storage import MeshStorage
+from tests.support.helpers import node, undone
 from tests.support.model_rows import MODELS, PARENTS, build_values, list_columns, read_row
 
 
@@ -27,3 +28,19 @@ def test_copy_in_another_database_has_an_equal_row(source, storage, raw):
                 getattr(uow.repository(model), method)([entity] if method.endswith("many") else entity)
                 assert read_row(uow.session, model) == values, (model, method)
                 uow.rollback()
+
+
+@pytest.mark.parametrize("method", ["add", "put"])
+@pytest.mark.parametrize("in_savepoint", [False, True])
+def test_rolled_back_insert_of_a_read_object_can_be_repeated(storage, method, in_savepoint):
+    deleted = storage.nodes.add(node("deleted"))
+    storage.nodes.delete(deleted.id)
+    with storage.begin() as uow:
+        if in_savepoint:
+            with undone(uow):
+                getattr(uow.nodes, method)(deleted)
+        else:
+            getattr(uow.nodes, method)(deleted)
+            uow.rollback()
+        getattr(uow.nodes, method)(deleted)
+    assert storage.nodes.get_by_name("deleted").id == deleted.id

@@ -160,7 +160,7 @@ def test_settings_are_applied_per_transaction_and_do_not_leak_through_pgbouncer(
             with usual.unit_of_work(read_only=True) as uow:
                 uow.state.get("relaxed")
                 uow.rollback()
-                assert asked(uow, *names) == ["30s", "10s", "1min", "UTC"]
+                assert asked(uow, *names) == ["30s", "10s", "1min", "Asia/Tokyo"]
             with pytest.raises(ZeroDivisionError), other.begin(timeout=30) as uow, uow.savepoint():
                 uow.state.delete("relaxed")
                 raise ZeroDivisionError

@@ -214,7 +214,7 @@ def test_pgtz_applies_and_pgdatestyle_does_not(
         assert shown(url_to(server), "timezone", "datestyle") == [value if variable == "PGTZ" else "UTC", style]
         with MeshStorage.open(url_to(server)) as storage, storage.begin() as uow:
             assert uow.state.put("k", b"v").created_at.tzname() == "UTC"
-            assert uow.session.execute(text("SELECT now()")).scalar_one().tzname() == "UTC"
+            assert uow.session.scalar(text("SELECT now()")).tzname() == ("JST" if variable == "PGTZ" else "UTC")
 
 
 @pytest.fixture(params=["SQL_ASCII", "LATIN1"])

@@ -48,6 +48,11 @@ class Reader(Generic[M]):
         rows = self._execute(statement.options(*map(load_whole, self.load)) if self.load else statement, parameters)
         return next(iter(list_entities(rows)), None)
 
+    def select_by_keys(self, keys: Sequence[Any]) -> list[M]:
+        return self.select(
+            self.model.entities.where(self.model.has_any_key(keys)).execution_options(**self.model.forced_plan)
+        )
+
     def select(self, statement: Any) -> list[M]:
         return list_entities(self._execute(self._with_options(self.model.locked(statement, self.for_update))))
 

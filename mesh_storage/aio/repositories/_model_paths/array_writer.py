@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container
+from copy import copy
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Generic
@@ -96,7 +97,9 @@ class AsyncArrayWriter(Generic[M]):
         self._fill(entities, [written.get(row[0], row) for row in rows], found)
         if not self._has_session():
             return entities
-        stored = session_of(self._transaction).join_loaded(model, entities, is_refresh=True)
+        # A rollback makes the caller's objects new again, whereas those of existing rows must stay in the session.
+        joining = [copy(entity) if number in found else entity for number, entity in enumerate(entities)]
+        stored = session_of(self._transaction).join_loaded(model, joining, is_refresh=True)
         copies = (entity for entity, own in zip(entities, stored, strict=True) if own is not entity)
         self._transaction.scopes.followed.update(map(instance_state, copies))
         return stored
