@@ -33,7 +33,7 @@ class EditedEntries(dict[int, Any]):
         written = {key for key in keys if isinstance(key, str)}
         name = key_names(model)[0]
         for number, entry in [*self.items()]:
-            if entry.__class__ is model and isinstance(key := vars(entry).get(name), str) and key in written:
+            if entry.__class__ is model and isinstance(key := entry.__dict__.get(name), str) and key in written:
                 del self[number]
 
     def check(self) -> None:

@@ -107,7 +107,8 @@ class Snapshot:
 
     def revert(self, name: str, member: Any, *, is_removal: bool) -> None:
         """Leave out a change that precedes its event, as with `pop` and in a collection that is never loaded."""
-        if hasattr(queue := self._originals.get(name), "added_items"):
+        queue: Any = self._originals.get(name)
+        if hasattr(queue, "added_items"):
             if is_removal and member not in queue.deleted_items:
                 queue.added_items.add(member)
             else:
@@ -119,12 +120,13 @@ class Snapshot:
 
     def restore(self, state: _State) -> None:
         make_transient(state.obj())  # Unlike `expunge`, this does not cascade, and it also revives a deleted object.
-        for live, saved in (
+        pairs: list[tuple[Any, Any]] = [
             (state.dict, {**self.values, state.manager.STATE_ATTR: state}),
             (state.committed_state, self._originals),
             (state.parents, self._parents),
             (state._pending_mutations, self._queued),
-        ):
+        ]
+        for live, saved in pairs:
             live.clear()
             live.update(saved)
         state.key = self._key

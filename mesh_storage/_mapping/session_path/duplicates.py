@@ -53,6 +53,9 @@ class Duplicates(dict[State, State]):
                 for item in self._represent(item for change in changed for item in change.added):
                     if parents.setdefault((item, link), state) is not state:
                         raise _contradiction(state, link.key)
+        self._move_values(parents)
+
+    def _move_values(self, parents: dict[tuple[State, RelationshipProperty[Any]], State]) -> None:
         for (item, link), state in parents.items():
             parents_of(item)[id(link)] = state
         for duplicate, representative in self.items():

@@ -35,7 +35,7 @@ def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count:
         model = model_of(entity.__class__)
         preparer = preparer_of(model)
         has_new_parent = _copy_parent_keys(entity, by)
-        key = preparer.unique_key(vars(entity), by)
+        key = preparer.unique_key(entity.__dict__, by)
         preparer.check_for_session(entity, key)
         nulls = [name for name, value in key.items() if value is None]
         if has_new_parent or (nulls and not {*nulls}.isdisjoint(model.keys)):
@@ -48,7 +48,7 @@ def match_rows(session: Session, entities: list[Any], by: Names, *, nulls_count:
                 "unique key with postgresql_nulls_not_distinct=True",
                 field=field,
             )
-        vars(entity).update(key)
+        entity.__dict__.update(key)
         normalized = repr([writing.canonical(model, name, value) for name, value in key.items()])
         if keyed.setdefault(normalized, entity) is not entity:
             raise preparer.duplicate_key(by)
@@ -111,10 +111,11 @@ def _check_version(entity: Any, row: dict[str, Any]) -> None:
     preparer = preparer_of(model_of(entity.__class__))
     # If the application assigns the versions, a constructed object has the new one.
     is_known = instance_state(entity).has_identity or preparer.columns.version in preparer.columns.fixed
-    if row and is_known and (expected := preparer.find_expected_version(entity)) is not None:
-        # The version of an object says nothing about another row, such as that of a copy in another database.
-        if instance_state(entity).key in (None, get_row_key(entity, row)) and find_differences(entity, row):
-            preparer.check_version(expected, row)
+    if not (row and is_known) or (expected := preparer.find_expected_version(entity)) is None:
+        return
+    # The version of an object says nothing about another row, such as that of a copy in another database.
+    if instance_state(entity).key in (None, get_row_key(entity, row)) and find_differences(entity, row):
+        preparer.check_version(expected, row)
 
 
 def _prefer_own_rows(session: Session, found: list[Found], by: Names) -> list[Found]:

@@ -20,7 +20,14 @@ from mesh_storage._adapters.sqlalchemy import forget_load_options, forget_polymo
 from mesh_storage._adapters.sqlalchemy.object_state import retire
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.model_info import model_of
-from mesh_storage._mapping.related_objects import Loaded, list_cascade, list_loaded, list_members, list_related
+from mesh_storage._mapping.related_objects import (
+    Loaded,
+    find_orphans,
+    list_cascade,
+    list_loaded,
+    list_members,
+    list_related,
+)
 from mesh_storage._mapping.session_path.bulk_refresh import list_current_columns, reload_columns
 from mesh_storage._mapping.session_path.reading import fetch_unique, list_entities, load_whole, sort_collections
 from mesh_storage._mapping.stale_relationships import is_contradicted, list_joined
@@ -53,7 +60,12 @@ class OutdatedObjects:
         if self.read_in_savepoint is not None:
             self.read_in_savepoint.update(states)
 
-    def keep_assignments(self, entities: Iterable[Any]) -> None:
+    def prepare_flush(self, dirty: list[Any]) -> None:
+        if self.columns or self.relationships:
+            self._keep_assignments(dirty)
+            self.unload_cascades((state.obj() for state in find_orphans(dirty)), only_outdated=True)
+
+    def _keep_assignments(self, entities: Iterable[Any]) -> None:
         """Make a flush write the values that equal those from before the last commit, which the row may have lost."""
         for state in self.columns.intersection(map(instance_state, entities)):
             columns = preparer_of(model_of(state.class_)).columns
@@ -133,7 +145,7 @@ class OutdatedObjects:
         for entity, link in left:  # The database does not know of a move that is still pending.
             self.reload([(instance_state(entity), link)])
             self.renew_columns(list_members([(instance_state(entity), link)]))
-            set_committed_value(entity, link.key, list_joined(vars(entity), link))
+            set_committed_value(entity, link.key, list_joined(entity.__dict__, link))
 
 
 def list_unchanged_columns(state: _State) -> set[str]:
@@ -145,7 +157,7 @@ def list_unchanged_columns(state: _State) -> set[str]:
 
 
 def _keep_or_retire(entity: Any, link: RelationshipProperty[Any], former: Any) -> None:
-    attributes: dict[str, Any] = vars(entity)
+    attributes = entity.__dict__
     members = list_related(attributes, link)
     before = [*map(id, list_related({link.key: former}, link))]
     now = [*map(id, members)]

@@ -9,7 +9,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any, Generic
 
-from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.attributes import instance_dict, instance_state
 
 from mesh_storage._mapping import array_writes
 from mesh_storage._mapping.column_codecs import is_sql
@@ -29,7 +29,7 @@ _get_id = itemgetter("id")
 
 def fits_arrays(model: ModelInfo[Any], entities: list[Any]) -> bool:
     """Return whether these are constructed meshes, nodes or routes that have nothing but values for their columns."""
-    rows = [*map(vars, entities)]
+    rows = [*map(instance_dict, entities)]
     return (
         model.is_binary
         and model.keys == ("id",)
