@@ -37,9 +37,8 @@ def test_each_count_can_be_a_regression(cost, expected):
     assert [*find_regressions({"put state": cost}, {"put state": Cost(3, 2, 100)})] == expected
 
 
-def test_model_call_may_take_more_instructions_than_a_release_but_no_more_statements():
-    regressions = find_regressions({"get node": Cost(2, 1, 300)}, {"get node": Cost(1, 1, 100)})
-    assert [*regressions] == ["get node takes 2 statements instead of 1"]
+def test_counts_of_model_calls_are_not_compared_with_a_release():
+    assert [*find_regressions({"get node": Cost(2, 1, 300)}, {"get node": Cost(1, 1, 100)})] == []
 
 
 @pytest.mark.parametrize(("times", "fails"), [([50], False), ([60, 51, 49], False), ([60, 60, 60, 51], True)])

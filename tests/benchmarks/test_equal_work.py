@@ -40,8 +40,13 @@ DIFFERENCES = {
     ("store 10,000 messages by 1,000", "advanced-alchemy"): VALUES,
     ("application model: add 1,000", "SQLAlchemy AsyncSession"): VALUES,
     ("application model: add 1,000", "advanced-alchemy"): VALUES,
+    ("application model: get and update", "SQLAlchemy AsyncSession"): ("statements",),
+    ("application model: get and update", "advanced-alchemy"): ("statements",),
+    ("fallback: get and update", "SQLAlchemy AsyncSession"): ("statements",),
+    ("fallback: get and update", "advanced-alchemy"): ("statements",),
 }
-"""The counts that differ because a baseline uses COPY, a cursor, or VALUES instead of arrays, as its figure says."""
+"""The counts that differ because a baseline uses COPY, a cursor, or VALUES instead of arrays, as its figure says, or
+because only `update` locks and checks its row first."""
 INTENDED = {
     r"SELECT set_config\('(mesh_storage\.saved_settings|enable_)": "The library chooses the index of some statements.",
     r"SET LOCAL client_min_messages": "After a Session, the COMMIT must still report a cancelled wait for a standby.",

@@ -33,6 +33,7 @@ def list_bulk(variant):
     return [
         consume(f"find_lost {variant}", lambda queue, rows: queue.find_lost(leases(rows)), work),
         consume(f"extend_held {variant}", lambda queue, rows: queue.extend_held(leases(rows), DAY), work),
+        consume(f"revive {variant}", lambda queue, rows: queue.revive(leases(rows), DAY), work),
         consume(f"release_unstarted {variant}", lambda queue, rows: queue.release_unstarted(leases(rows)), work),
         consume(f"ack_and_attempt {variant}", lambda queue, rows: queue.ack_and_attempt(*leases(rows)[:2]), 4),
     ]
