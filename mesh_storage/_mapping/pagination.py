@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from mesh_storage._mapping import validation
-from mesh_storage._util.pickle_compat import pickled_in
 from mesh_storage.errors import InvalidInputError
 
 T = TypeVar("T")
@@ -24,7 +23,6 @@ Position: TypeAlias = tuple[str | int, ...]
 """The sort key of a row."""
 
 
-@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Page(Generic[T]):
     """One page of results, in the listing's order. Iterating over it yields its items. An empty page is false."""

@@ -1,4 +1,4 @@
-"""Inspect an application's functions and classes, even if their types are imported under `TYPE_CHECKING`."""
+"""Inspect an application's functions, even if their types are imported under `TYPE_CHECKING`."""
 
 import inspect
 import sys
@@ -8,7 +8,5 @@ if sys.version_info >= (3, 14):
     from annotationlib import Format
 
     read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-    read_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
 else:
     read_signature = inspect.signature
-    read_annotations = inspect.get_annotations

@@ -5,12 +5,9 @@ from __future__ import annotations
 import logging
 from typing import TypeVar
 
-from mesh_storage._util.pickle_compat import pickled_in
-
 T = TypeVar("T")
 
 
-@pickled_in("mesh_storage.util.redaction")  # `storage.url` returns a secret, which users pass to other processes.
 class Secret(str):
     """A string whose `repr` is masked, because error trackers record the `repr` of every local variable."""
 

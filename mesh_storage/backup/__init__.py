@@ -7,10 +7,9 @@ Existing tables are emptied and reloaded (see the `overwriting` module). Within 
 run in parallel, using the server's parallel workers.
 """
 
-from mesh_storage.backup.arguments import JOBS, Progress, Report, check_jobs, checked_report
+from mesh_storage.backup.arguments import JOBS, Progress, Report
 from mesh_storage.backup.restoring import restore
 from mesh_storage.backup.verifying import verify
 from mesh_storage.backup.writing import backup
 
-# `check_jobs` and `checked_report` are internal, but stay exported because an earlier release documented them.
-__all__ = ["JOBS", "Progress", "Report", "backup", "check_jobs", "checked_report", "restore", "verify"]
+__all__ = ["JOBS", "Progress", "Report", "backup", "restore", "verify"]

@@ -4,14 +4,12 @@ from mesh_storage.schema.deploy import (
     alembic_config,
     check,
     current,
-    ensure,
     examine,
     fits,
     head,
     revisions,
     script_location,
     upgrade,
-    upgrade_server,
 )
 from mesh_storage.schema.distribution import Distribution, distribute
 from mesh_storage.schema.downgrading import downgrade
@@ -28,7 +26,6 @@ __all__ = [
     "current",
     "distribute",
     "downgrade",
-    "ensure",
     "examine",
     "fits",
     "grants",
@@ -40,6 +37,5 @@ __all__ = [
     "script_location",
     "unwatch_table",
     "upgrade",
-    "upgrade_server",
     "watch_table",
 ]

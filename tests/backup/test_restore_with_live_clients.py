@@ -25,9 +25,9 @@ from mesh_storage import (
     StorageTimeoutError,
     UnitOfWork,
     backup,
-    schema,
 )
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage.schema import deploy
 from mesh_storage.testing import Databases
 from tests.backup.helpers import Saved, downgrade, run, server_of
 
@@ -143,7 +143,7 @@ def test_restore_assigns_row_versions_when_backup_predates_versioning(
         fill(storage)
         downgrade(server, "0009")
         backup.backup(server, path)
-        schema.upgrade_server(server)
+        deploy.upgrade_server(server)
         seen = write_what_is_undone(storage)
         backup.restore(server, path, overwrite=True)
         check_versions_and_changes(storage, *seen)
@@ -174,7 +174,7 @@ def test_concurrent_transactions_wait_for_restore_and_then_succeed(
     """
     downgrade(server, "0012")
     backup.backup(server, tmp_path / "backup")
-    schema.upgrade_server(server)
+    deploy.upgrade_server(server)
     stop, errors = threading.Event(), list[MeshStorageError]()
     turns = [0] * WRITERS
 

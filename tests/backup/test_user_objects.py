@@ -13,6 +13,7 @@ from alembic import command
 
 from mesh_storage import ConflictError, MeshStorage, backup, schema
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage.schema import deploy
 from mesh_storage.testing import Databases
 from tests.backup.helpers import Saved, contents, definition, downgrade, numbers, run, server_of, texts
 
@@ -292,7 +293,7 @@ def test_restore_across_schema_revisions_preserves_user_defined_objects(
     head = backup.backup(other, tmp_path / "new")
     downgrade(other, revision)
     assert backup.backup(other, tmp_path / "old").revision == revision
-    schema.upgrade_server(other)
+    deploy.upgrade_server(other)
     upgraded = contents(other)
     backup.restore(bare, tmp_path / "old")
     assert contents(bare) == upgraded
@@ -348,7 +349,7 @@ def test_restore_supports_former_version_table_name(server: Server, bare: Server
     configuration = schema.alembic_config(server.connect)
     command.downgrade(configuration, "0009")  # This is the last revision that uses the former table name.
     run(server, "GRANT SELECT ON alembic_version TO PUBLIC")
-    schema.upgrade_server(server)
+    deploy.upgrade_server(server)
     before, rows = definition(server), contents(server)
     command.downgrade(configuration, "0009")
     if former == "database":

@@ -19,8 +19,6 @@ from mesh_storage.sync import repositories
 from tests.docs.conftest import DOCS, ROOT, run
 
 MANIFEST_INTERNALS = {"model_config", "ours", "tool_major", "verify_files", "write"}
-INTERNAL_FUNCTIONS = {"check_jobs", "checked_report", "ensure", "upgrade_server"}
-"""These functions stay exported for programs written against earlier releases, but are not documented."""
 
 
 @pytest.fixture(scope="module")
@@ -48,9 +46,6 @@ def test_api_reference_covers_every_public_name_and_method(package: ModuleType) 
     names = public(package)
     assert len(names) > 4
     for name, thing in names.items():
-        if name in INTERNAL_FUNCTIONS:
-            assert f"### {name}\n" not in text
-            continue
         assert name == "JOBS" or re.search(rf"\b{name}\b", text), name
         if inspect.isclass(thing) and not issubclass(thing, (Base, Settings, Factory, Exception)):
             owners = [owner for owner in thing.__mro__ if owner.__module__.startswith("mesh_storage")]

@@ -252,12 +252,9 @@ def test_health_names_exposing_role_and_working_remedy(url, capsys, grant, role)
     assert (tables_of(url, role), health(url).advice) == (set(), ())
 
 
-def test_health_pickled_by_earlier_release_loads():
+def test_health_can_be_pickled():
     result = Health(
         connected=True, writable=True, round_trip_ms=1, revision="0034", head="0034", pool_size=1, pool_in_use=0
     )
-    earlier = Health.__new__(Health)
-    earlier.__setstate__(result.__getstate__()[:-6])
-    assert (earlier, earlier.advice) == (result, ())
     exposed = replace(result, exposed_to=("anon",))
     assert pickle.loads(pickle.dumps(exposed)) == exposed  # noqa: S301

@@ -21,7 +21,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import undefer, validates
 from sqlalchemy.orm.exc import DetachedInstanceError
 
-from mesh_storage import LogEntry, Mesh, MeshStorage, Node, UnitOfWork
+from mesh_storage import LogEntry, Mesh, MeshStorage, Node, StateEntry, UnitOfWork
 from mesh_storage.models.inspection import attribute_names, deferred_names, table_of
 from tests.models.conftest import Alert, Gateway, node, store_one_of_each
 from tests.support.helpers import columns_of
@@ -287,3 +287,10 @@ def test_hidden_attribute_can_be_deleted() -> None:
     mesh = Mesh(name="mesh", join_key_hash="hash")
     del mesh.join_key_hash
     assert mesh.join_key_hash is None
+
+
+@pytest.mark.parametrize("protocol", [0, pickle.HIGHEST_PROTOCOL])
+def test_pickled_entry_remembers_whether_it_is_new(storage: MeshStorage, protocol: int) -> None:
+    entries = [StateEntry(key="new", value=b""), storage.state.put("stored", b"")]
+    loaded = pickle.loads(pickle.dumps(entries, protocol))  # noqa: S301 - the test's own data
+    assert [inspect(entry).transient for entry in loaded] == [True, False]

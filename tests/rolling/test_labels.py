@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from pathlib import Path
 
 import pytest
@@ -11,12 +10,11 @@ from mesh_storage import MeshStorage, Node
 from tests.rolling.conftest import taken
 
 PROGRAM = """
-import pickle
 from mesh_storage import MeshStorage, Node
 with MeshStorage.open() as storage, storage.begin() as uow:
     node = uow.nodes.update(uow.nodes.put(Node(name="a", ip_address="::2")))
     uow.session.get(Node, node.id).port = 1
-    print(pickle.dumps([node, uow.nodes.get(node.id), uow.nodes.add(Node(name="b", ip_address="::3"))]).hex())
+    uow.nodes.add(Node(name="b", ip_address="::3"))
 """
 
 
@@ -27,4 +25,3 @@ def test_release_without_labels_keeps_them(mesh_storage: MeshStorage, mesh_stora
     assert status == 0, output
     nodes = mesh_storage.nodes.list(order_by="name")
     assert [(node.port, node.labels) for node in nodes] == [(1, {"site": "ams"}), (8443, {})]
-    assert [node.labels for node in pickle.loads(bytes.fromhex(output.split()[-1]))] == [{}] * 3  # noqa: S301

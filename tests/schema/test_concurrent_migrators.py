@@ -23,6 +23,7 @@ from sqlalchemy import event
 
 from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError, schema
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage.schema import deploy
 from mesh_storage.schema.migrations import lock_timeouts, ops, runner
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, system_server
@@ -240,7 +241,7 @@ def test_upgrade_fails_fast_and_names_blocking_prepared_transaction(revision: st
         with psycopg.connect(url) as connection:
             legacy.create(connection)
         if revision is not None:
-            schema.upgrade_server(its_server, revision)
+            deploy.upgrade_server(its_server, revision)
         execute(
             url,
             f"BEGIN; {statement}; PREPARE TRANSACTION 'of some coordinator'",
@@ -249,10 +250,10 @@ def test_upgrade_fails_fast_and_names_blocking_prepared_transaction(revision: st
         )
         began = time.monotonic()
         with pytest.raises(StorageTimeoutError, match=r"'of some coordinator' of postgres since .*ROLLBACK PREPARED"):
-            schema.upgrade_server(its_server)
+            deploy.upgrade_server(its_server)
         assert time.monotonic() - began < 30
         execute(url, "ROLLBACK PREPARED 'of some coordinator'")
-        schema.upgrade_server(its_server)
+        deploy.upgrade_server(its_server)
         at_head(url)
         execute(url, "ROLLBACK PREPARED 'harmless'")
 

@@ -17,8 +17,9 @@ from typing import Any
 import psycopg
 import pytest
 
-from mesh_storage import ConfigurationError, MeshStorage, UnavailableError, schema, testing
+from mesh_storage import ConfigurationError, MeshStorage, UnavailableError, testing
 from mesh_storage._postgres.connect.target import Server
+from mesh_storage.schema import deploy
 from mesh_storage.testing import Databases, fresh_databases
 from tests.support.helpers import Raw
 from tests.support.processes import ROOT, eventually
@@ -42,7 +43,7 @@ def admin(connect: dict[str, Any]) -> Iterator[Raw]:
 @pytest.fixture
 def monitor(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Raw]]:
     """Connect a monitoring session to each template database as soon as it exists, and keep the session open."""
-    upgrade = schema.upgrade_server
+    upgrade = deploy.upgrade_server
     with ExitStack() as sessions:
         made: list[Raw] = []
 
@@ -50,7 +51,7 @@ def monitor(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Raw]]:
             upgrade(server)
             made.append(sessions.enter_context(psycopg.connect(**{**server.connect, "application_name": "monitor"})))
 
-        monkeypatch.setattr(schema, "upgrade_server", upgrade_and_look)
+        monkeypatch.setattr(deploy, "upgrade_server", upgrade_and_look)
         yield made
 
 
@@ -120,8 +121,8 @@ def test_error_names_session_that_blocks_template_database(
     monkeypatch.setattr(fresh_databases, "_VACATING_TIMEOUT_S", 0.2)
     role = f"tester_{os.getpid()}"
     admin.execute(f"CREATE ROLE {role} LOGIN CREATEDB".encode())
-    upgrade = schema.upgrade_server
-    monkeypatch.setattr(schema, "upgrade_server", lambda server: upgrade(Server({**server.connect, "options": ""})))
+    upgrade = deploy.upgrade_server
+    monkeypatch.setattr(deploy, "upgrade_server", lambda server: upgrade(Server({**server.connect, "options": ""})))
     try:
         with pytest.raises(UnavailableError, match=r"is still in use by 'monitor' of "):
             Databases({**connect, "options": f"-crole={role}"})

@@ -5,7 +5,6 @@ from typing import Any, NamedTuple, TypeAlias, cast
 
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.table_sql import TableStatements
-from mesh_storage._util.pickle_compat import pickled_in
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import ConfigEntry, Mesh, Node, NodeState, Route, RoutingEntry, StateEntry
 from mesh_storage.models.aggregates import AGGREGATES
@@ -42,7 +41,6 @@ def name_of(aggregate: Any) -> Any:
     return next((name for name, aggregate in WATCHABLE.items() if aggregate.table is model.table), model.table.fullname)
 
 
-@pickled_in()
 class Change(NamedTuple):
     """The most recent change to one key within a batch."""
 
@@ -59,7 +57,6 @@ class Change(NamedTuple):
     recovered."""
 
 
-@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Batch:
     """The most recent change to each key that changed after a cursor, read from one consistent snapshot."""

@@ -3,10 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from mesh_storage._util.pickle_compat import pickled_in
 
-
-@pickled_in()
 @dataclass(frozen=True, slots=True)
 class HardState:
     """The hard state of a Raft group and the bounds of its log. For a new group, every field is 0 or None."""
@@ -31,7 +28,6 @@ class HardState:
     """The term of the entry at `last_index`."""
 
 
-@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of a state machine after it has applied all entries up to an index."""

@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable
 from itertools import chain, islice, repeat
 from typing import Any, NoReturn, cast
 
-from mesh_storage._util.pickle_compat import pickled_in
 from mesh_storage.errors import InvalidInputError
 
 MAX_DEPTH = 200
@@ -36,7 +35,6 @@ Such large numbers are written out in full, without an exponent.
 _CONTAINERS = (dict, list, tuple, set, frozenset)
 
 
-@pickled_in("mesh_storage.postgres.types.value_size")
 class CallTooLargeError(InvalidInputError):
     """The combined size of the values passed to one call is too large, although no single value is."""
 

@@ -117,7 +117,7 @@ def _cell(column: Column, value: Any) -> str:
 def write(kind: Kind, records: list[Record]) -> str:
     """Return the CSV text for nodes or routes."""
     present = {name for record in records for name in record.values}
-    omitted = {"labels", "source_mesh", "target_mesh"} - present
+    omitted = {"source_mesh", "target_mesh"} - present
     columns = [column for name, column in COLUMNS[kind].items() if name not in omitted]
     output = io.StringIO(newline="")
     writer = csv.writer(output)

@@ -18,11 +18,9 @@ from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
 from mesh_storage._postgres.index_access import as_filter
 from mesh_storage._postgres.insert_template import InsertTemplate
 from mesh_storage._postgres.statement import Row, Statement, StatementVariants
-from mesh_storage._util.pickle_compat import pickled_in
 from mesh_storage.models.delivery_tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
 
 
-@pickled_in()
 @dataclass(frozen=True, slots=True)
 class Result:
     """The outcome or current delivery state of a message for one receiver."""
