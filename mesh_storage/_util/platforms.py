@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import errno
 import functools
 import os
@@ -99,18 +98,6 @@ def check_bundled_server() -> None:
             "start it in a container, and set MESH_STORAGE_URL (for the databases of tests, MESH_STORAGE_TEST_URL) "
             "to its postgresql:// URL"
         )
-
-
-@functools.cache
-def environ_pointer() -> ctypes.c_void_p | None:
-    """Return the C library's `environ` variable, or None on Windows, where `getenv` does not follow it."""
-    if _IS_WINDOWS:
-        return None
-    libc = ctypes.CDLL(None)
-    if locate := getattr(libc, "_NSGetEnviron", None):  # macOS documents only this way for shared libraries.
-        locate.restype = ctypes.c_void_p
-        return ctypes.c_void_p.from_address(locate())
-    return ctypes.c_void_p.in_dll(libc, "environ")
 
 
 def text_for_program(value: bytes) -> str:

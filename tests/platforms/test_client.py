@@ -81,14 +81,6 @@ def test_connection_skips_host_that_refuses(opens, mesh_storage_url):
         assert storage.nodes.count() == 0
 
 
-def test_date_style_variable_of_libpq_is_ignored(opens, mesh_storage_url, monkeypatch):
-    monkeypatch.setenv("PGDATESTYLE", "German")
-    with opens(mesh_storage_url) as storage, storage.begin() as uow:
-        assert uow.session.scalar(text("SHOW datestyle")).startswith("ISO")
-    with psycopg.connect(mesh_storage_url) as other:
-        assert other.execute("SHOW datestyle").fetchone() == ("German, DMY",)
-
-
 def test_ctrl_c_ends_a_long_poll(mesh_storage):
     main = threading.main_thread().ident
     interrupt = partial(signal.pthread_kill, main) if IS_POSIX else signal.raise_signal

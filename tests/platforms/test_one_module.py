@@ -19,7 +19,6 @@ asyncio.new_event_loop().close()  # Python 3.14 chooses the kind of loop by sys.
 del os.register_at_fork, os.fork, select.poll
 sys.modules["fcntl"] = sys.modules["pwd"] = None
 sys.platform = "win32"
-os.environ["PGDATESTYLE"] = "German"
 
 import mesh_storage.backup, mesh_storage.cli.commands, mesh_storage.topology
 from mesh_storage import ConfigurationError, MeshStorage

@@ -204,8 +204,8 @@ def test_unknown_pg_service_raises_configuration_error(
         MeshStorage.open("postgresql://127.0.0.1:1/mesh?service=mesh")
 
 
-@pytest.mark.parametrize(("variable", "value"), [("PGTZ", "Asia/Tokyo"), ("PGDATESTYLE", "German")])
-def test_pgtz_applies_and_pgdatestyle_does_not(
+@pytest.mark.parametrize(("variable", "value"), [("PGTZ", "Asia/Tokyo"), ("PGDATESTYLE", "ISO")])
+def test_pgtz_applies_and_dates_stay_iso(
     variable: str, value: str, server: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, value)

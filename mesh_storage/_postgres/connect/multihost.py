@@ -122,19 +122,16 @@ def in_thread(work: Callable[[], T], name: str = "mesh_storage connect") -> Futu
 class _Attempt:
     """A non-blocking libpq connection attempt to a single address."""
 
-    def __init__(self, place: Mapping[str, Any], hidden: tuple[str, ...]) -> None:
+    def __init__(self, place: Mapping[str, Any]) -> None:
         self.key = _key(place)
         self._heard = clock.now()
         self.waits_for = platforms.POLLOUT
-        self._hidden = hidden
-        with libpq_env.masked_env_vars(hidden):
-            self.pgconn: PGconn = pq.PGconn.connect_start(_conninfo(place))
+        self.pgconn: PGconn = pq.PGconn.connect_start(_conninfo(place))
         self.failed = self.pgconn.status == pq.ConnStatus.BAD
 
     def proceed(self) -> bool:
         """Advance the connection attempt by one step, and return whether the connection is established."""
-        with libpq_env.masked_env_vars(self._hidden):
-            status = self.pgconn.connect_poll()
+        status = self.pgconn.connect_poll()
         self._heard = clock.now()
         self.failed = status == pq.PollingStatus.FAILED
         self.waits_for = platforms.POLLIN if status == pq.PollingStatus.READING else platforms.POLLOUT
@@ -150,8 +147,8 @@ class _Race:
     """Starts staggered connection attempts to a list of addresses, and keeps the first that succeeds."""
 
     def __init__(self, parameters: Mapping[str, Any], end: float) -> None:
-        self._hidden = libpq_env.ignored_variables(parameters)
-        self._waiting = _in_order(_targets(parameters, self._hidden))
+        libpq_env.check_date_style()
+        self._waiting = _in_order(_targets(parameters))
         self._asked: list[_Attempt] = []
         self._failures: list[str] = []
         self._turn = clock.now()
@@ -195,7 +192,7 @@ class _Race:
             self._look_up(place, until - now)
             return
         self._turn = until
-        self._asked.append(_Attempt(self._with_password(place), self._hidden))
+        self._asked.append(_Attempt(self._with_password(place)))
         if self._asked[-1].failed:
             self._drop(self._asked[-1])
 
@@ -251,9 +248,9 @@ class _Race:
         self._turn = clock.now()
 
 
-def _targets(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> list[dict[str, Any]]:
+def _targets(parameters: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the connection parameters for each host, in the order in which libpq would try the hosts."""
-    host_parameters = _complete_parameters(parameters, hidden)
+    host_parameters = _complete_parameters(parameters)
     if not (hosts := split_hosts(host_parameters)):
         # The numbers of hosts, addresses and ports do not match, so let libpq report the error.
         return [dict(parameters)]
@@ -269,7 +266,7 @@ def _balance_hosts(places: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return places
 
 
-def _complete_parameters(parameters: Mapping[str, Any], hidden: tuple[str, ...]) -> dict[str, str]:
+def _complete_parameters(parameters: Mapping[str, Any]) -> dict[str, str]:
     """Return the host selection parameters, including values from environment variables and the service file.
 
     libpq exposes these values only on a connection object. This function therefore starts a connection with an invalid
@@ -278,8 +275,7 @@ def _complete_parameters(parameters: Mapping[str, Any], hidden: tuple[str, ...])
     explicit = {name: str(parameters[name] or "") for name in _HOST_PARAMETERS if name in parameters}
     if len(explicit) == len(_HOST_PARAMETERS):
         return explicit
-    with libpq_env.masked_env_vars(hidden):
-        refused = pq.PGconn.connect_start(_conninfo({**parameters, "sslmode": "none"}))
+    refused = pq.PGconn.connect_start(_conninfo({**parameters, "sslmode": "none"}))
     resolved = {option.keyword.decode(): os.fsdecode(option.val) for option in refused.info if option.val}
     return {name: value for name, value in resolved.items() if name in _HOST_PARAMETERS} | explicit
 
