@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -15,7 +17,6 @@ from mesh_storage._mapping.labels import check_keys
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.formats import csv_format, graphml_reader, json_format, xlsx_format
-from mesh_storage.topology.formats.text_encoding import decode
 from mesh_storage.topology.limits import SizeBudget
 from mesh_storage.topology.records import CONVERT_TEXT, Topology, raise_problems, unreadable
 from mesh_storage.topology.row_validation import Collector
@@ -29,6 +30,20 @@ _CHUNK_BYTES = 2**20
 _FORMATS: dict[str, Format] = {
     ".csv": "csv", ".tsv": "csv", ".txt": "csv", ".json": "json", ".graphml": "graphml", ".xml": "graphml"
 }  # fmt: skip
+
+_MARKS = (
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+    (codecs.BOM_UTF8, "utf-8-sig"),
+)
+_BINARY = {
+    b"PK\x03\x04": "a workbook or a ZIP archive; pass --format xlsx, or save the sheet as CSV",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook; save the sheet as CSV",
+    b"\x1f\x8b": "compressed with gzip; decompress it",
+}
+_UTF8_CHARACTER = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|[\xe2-\xef][\x80-\xbf]{2}")
 
 
 def format_of(path: Path, given: str | None = None) -> Format:
@@ -109,9 +124,9 @@ def _read_tables(path: str, file: Topology, options: Options, budget: SizeBudget
     if file_format == "graphml":
         tables = graphml_reader.read(chunks, file)
     elif file_format == "json":
-        tables = json_format.read(decode(b"".join(chunks), file), file, options)
+        tables = json_format.read(_decode(b"".join(chunks), file), file, options)
     else:
-        tables = iter([csv_format.read(decode(b"".join(chunks), file), file, options)])
+        tables = iter([csv_format.read(_decode(b"".join(chunks), file), file, options)])
     return ((file.source, table) for table in tables)
 
 
@@ -126,3 +141,23 @@ def _read_chunks(path: str, source: str, file_format: str, budget: SizeBudget) -
                 yield chunk
     except OSError as error:
         raise unreadable(source, str(error.strerror)) from None
+
+
+def _decode(data: bytes, topology: Topology) -> str:
+    """Return a file's text. Add a warning to `topology` if the encoding is only a guess."""
+    for start, description in _BINARY.items():
+        if data.startswith(start):
+            raise unreadable(topology.source, f"the file is {description} first")
+    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), None)
+    if encoding is None and b"\0" in data[:2]:
+        encoding = "utf-16-be" if data[0] == 0 else "utf-16-le"
+    try:
+        return data.decode(encoding or "utf-8")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+    if encoding is None and not _UTF8_CHARACTER.search(data):
+        with suppress(UnicodeDecodeError):
+            text = data.decode("cp1252")
+            topology.warnings.append(f"line {line} is not UTF-8, so the file was read as Windows-1252")
+            return text
+    raise unreadable(topology.source, f"line {line} has an unknown or a mixed encoding; save the file as UTF-8")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain, islice
@@ -19,7 +19,6 @@ from mesh_storage.topology.addresses import choose_address, drop_prefix_length
 from mesh_storage.topology.columns import ATTRIBUTES, SINGULAR, count_rows, list_examples, quoted
 from mesh_storage.topology.records import ALL_SKIPPED, KINDS, Kind, Problem, Record, RowChange, Topology, Values
 from mesh_storage.topology.repeated_names import find_siblings, match_suffixes
-from mesh_storage.topology.route_matching import pair_routes
 
 CHUNK_SIZE = 2000
 _Link = tuple[str, str, Record]
@@ -34,6 +33,8 @@ _OTHER_NAME = "nodes are stored under another of their attributes: {}; choose th
 _PADDED = "new meshes or nodes have spaces around their names: {}; remove the spaces to match the names without them"
 _PREVIEW_ROWS = 10
 """The number of added rows, and of changed rows, that the preview shows for each table."""
+
+_ENDS = frozenset({"source_node_id", "target_node_id"})
 
 
 class Update(NamedTuple):
@@ -261,7 +262,9 @@ class ImportPlan:
                     | {"source_node_id": source, "target_node_id": target}
                     for source, target, record in links
                 ]
-                for (*_, record), (values, match) in zip(links, pair_routes(routes, stored.get(pair, [])), strict=True):
+                for (*_, record), (values, match) in zip(
+                    links, _pair_routes(routes, stored.get(pair, [])), strict=True
+                ):
                     if match is None:
                         self._add("routes", values)
                     else:
@@ -337,3 +340,34 @@ def read_values(kind: Kind, entity: object) -> Values:
 
 def _unnest(values: list[str]) -> Any:
     return sa.func.unnest(sa.literal(values, sa.ARRAY(sa.Text)))
+
+
+def _pair_routes(wanted: list[Values], stored: list[Values]) -> list[tuple[Values, Values | None]]:
+    """Pair the routes that a file lists between two nodes with the stored routes between them.
+
+    Equal routes are paired first, and the rest in order. A bidirectional route also matches from its other end.
+    """
+    if not stored:
+        return [(values, None) for values in wanted]
+    if len(wanted) == len(stored) and all(a.items() <= b.items() for a, b in zip(wanted, stored, strict=True)):
+        return [*zip(wanted, stored, strict=True)]
+    by_columns = defaultdict[tuple[str, ...], list[int]](list)
+    for position, values in enumerate(wanted):
+        by_columns[tuple(sorted(values.keys() - _ENDS))].append(position)
+    # A route with fewer columns is equal to more routes. The last round compares no columns.
+    rounds = [(columns, by_columns[columns]) for columns in sorted(by_columns, key=len, reverse=True)]
+    rounds.append(((), [*range(len(wanted))]))
+    unpaired = {route["id"]: route for route in stored}
+    matches: dict[int, Values] = {}
+    for names, positions in rounds:
+        for start, is_reversed in (("source_node_id", False), ("target_node_id", True)):
+            equal = defaultdict[tuple[Any, ...], deque[str]](deque)
+            for route_id, route in unpaired.items():
+                if route["bidirectional"] or not is_reversed:
+                    equal[tuple(map(route.get, (start, *names)))].append(route_id)
+            for position in positions:
+                values = wanted[position]
+                candidates = equal.get(tuple(map(values.get, ("source_node_id", *names))))
+                if candidates and position not in matches and (not is_reversed or values.get("bidirectional", True)):
+                    matches[position] = unpaired.pop(candidates.popleft())
+    return [(values, matches.get(position)) for position, values in enumerate(wanted)]

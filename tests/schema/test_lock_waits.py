@@ -14,7 +14,7 @@ import pytest
 from alembic import command
 
 from mesh_storage import StorageTimeoutError
-from mesh_storage.schema.migrations import app_lock_timeouts, lock_timeouts, runner
+from mesh_storage.schema.migrations import app_retries, lock_timeouts, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.processes import ROOT, eventually
 from tests.support.schema_helpers import execute, rows
@@ -111,7 +111,7 @@ def test_migration_statement_in_autocommit_block_times_out_on_lock(
     ],
 )
 def test_non_retryable_migration_statements_get_single_attempt_timeout(statement: str, timeout_ms: int | None) -> None:
-    assert app_lock_timeouts.single_attempt_timeout_ms(statement) == timeout_ms
+    assert app_retries.single_attempt_timeout_ms(statement) == timeout_ms
 
 
 @contextmanager

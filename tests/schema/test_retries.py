@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from mesh_storage import StorageTimeoutError, schema
-from mesh_storage.schema.migrations import app_lock_timeouts, lock_timeouts, runner
+from mesh_storage.schema.migrations import app_retries, lock_timeouts, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import downgrade, execute, rows
 
@@ -124,7 +124,7 @@ def database(mesh_storage_databases):
 @pytest.fixture
 def url(database, monkeypatch):
     monkeypatch.setattr(lock_timeouts, "LOCK_TIMEOUT_MS", 10)
-    monkeypatch.setattr(app_lock_timeouts, "_COMMITTING_TIMEOUT_MS", 20)
+    monkeypatch.setattr(app_retries, "_COMMITTING_TIMEOUT_MS", 20)
     reset(database)
     return database
 

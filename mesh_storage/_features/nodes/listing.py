@@ -11,11 +11,11 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import orm
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.sql.expression import Grouping
 
-from mesh_storage._features.nodes import label_sql
 from mesh_storage._features.nodes.filters import NodeFilters
-from mesh_storage._features.nodes.selectors import parse_selector
+from mesh_storage._features.nodes.selectors import Requirement, parse_selector
 from mesh_storage._mapping import pagination, validation
 from mesh_storage._mapping.criteria_cache import Bound, Rows
 from mesh_storage._mapping.keyset import LIMIT, KeysetPosition, Listing
@@ -26,7 +26,7 @@ from mesh_storage._postgres.statement import IDENTITIES, Plan
 from mesh_storage._postgres.types.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.models import Node, NodeState
 from mesh_storage.models.column_types import as_status, clamp_timestamp_sql
-from mesh_storage.models.inspection import table_of
+from mesh_storage.models.inspection import LABELS, table_of
 
 NODES = model_of(Node)
 
@@ -53,6 +53,10 @@ _HAS_NAMESAKE = (
     .scalar_subquery()
     .is_not(None)
 )
+
+_LABELS = table_of(Node).c[LABELS]
+_HAS_LABELS = _LABELS != sa.literal_column("'{}'")
+"""The predicate of the partial index, which the planner cannot derive from `@>`."""
 
 
 def _join_states(rows: Rows, *of_name: sa.ColumnElement[bool], is_distributed: bool) -> Rows:
@@ -193,14 +197,14 @@ class NodeListing(Listing[M]):
         requirements = [] if (selector := given.get("selector")) is None else parse_selector(selector)
         if requirements:
             filters["selector"] = sorted(map(repr, map(tuple, requirements)))
-            self.criteria += label_sql.build_criteria(requirements)
+            self.criteria += _build_label_criteria(requirements)
         if (lost := given.get("lost")) is not None:
             filters["lost"] = validation.flag("lost", lost)
             is_only_filter = len(filters) == 1 and not own_criteria
             self.criteria.append(
                 _match_liveness(lost=lost, is_distributed=is_distributed, is_only_filter=is_only_filter)
             )
-        self._uses_label_index = label_sql.uses_index(requirements)
+        self._uses_label_index = _can_use_label_index(requirements)
         self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
         if self._named not in _ORDERS:
             self._named = None
@@ -305,3 +309,22 @@ class NodeListing(Listing[M]):
         enough = sa.select(sa.func.count() == LIMIT).select_from(near).scalar_subquery()
         far = rows.where(matches, ~enough).order_by(matches, *order).limit(LIMIT)
         return sa.union_all(near.select().where(enough), far)
+
+
+def _can_use_label_index(requirements: Sequence[Requirement]) -> bool:
+    """Return whether the index on labels can find the nodes that meet one of the requirements."""
+    return any(requirement.values is not None and not requirement.is_negated for requirement in requirements)
+
+
+def _build_label_criteria(requirements: Sequence[Requirement]) -> list[Any]:
+    criteria: list[Any] = [_HAS_LABELS] if _can_use_label_index(requirements) else []
+    for key, values, is_negated in requirements:
+        if values is None:
+            matches = _LABELS.bool_op("?")(sa.literal(key, sa.Text))
+        elif len(values) == 1:
+            matches = _LABELS.bool_op("@>")(sa.literal({key: values[0]}, JSONB))
+        else:
+            choices = sa.literal([{key: value} for value in values], ARRAY(JSONB, dimensions=1))
+            matches = _LABELS.bool_op("@>")(sa.any_(choices))
+        criteria.append(~matches if is_negated else matches)
+    return criteria

@@ -26,7 +26,7 @@ from psycopg.pq import TransactionStatus
 
 from mesh_storage._adapters.psycopg import observing_requests
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema.migrations import app_caught_timeouts, app_lock_timeouts, lock_timeouts, runner
+from mesh_storage.schema.migrations import app_caught_timeouts, lock_timeouts, runner
 
 logger = logging.getLogger("mesh_storage")
 
@@ -41,6 +41,30 @@ _RECORDS_REVISION = re.compile(r"INSERT INTO \S+ \(version_num\) VALUES \('[^']*
 _CHANGE_TIMEOUT = (
     "SELECT set_config('lock_timeout', '{1}', false) WHERE current_setting('lock_timeout')::interval = '{0}ms'"
 )
+
+_COMMITTING_TIMEOUT_MS = 5000
+"""The lock timeout for a procedure or script that commits. Such a statement cannot be retried, but can block other
+sessions."""
+_SUMMARY_LENGTH = 100
+_QUOTED_OR_COMMENT = re.compile(
+    r"""(?P<quoted> "[^"]*" | \b[eE]'(?:[^'\\]|\\.|'')*' | '[^']*' | (?<![\w$])(?P<tag>\$\w*\$).*?(?P=tag))
+    | --[^\n\r]* | /\*.*?\*/""",
+    re.DOTALL | re.VERBOSE,
+)
+# The statements matched here wait only for SHARE UPDATE EXCLUSIVE locks or for other transactions, so they block no
+# reader or writer. DETACH PARTITION is an exception, because its last step locks the detached partition. DETACH
+# PARTITION is matched anyway, because it cannot simply be retried after an interruption.
+_NON_BLOCKING = re.compile(
+    r"""
+    (CREATE \s (UNIQUE \s)? | DROP \s) INDEX \s CONCURRENTLY \b
+    | REINDEX \b .* \b CONCURRENTLY \b (?! \s (FALSE | OFF | 0) \b)
+    | ALTER \s TABLE \b .* \b DETACH \s PARTITION \b .* \b CONCURRENTLY \b
+    | (VACUUM | ANALY[SZ]E) \b (?! .* (\b FULL \b | ; \s? \w))
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+_COMMITTING_BLOCK = re.compile(r"\bCALL\b|\bCOMMIT\b(?!\s+(DROP|DELETE|PRESERVE))", re.IGNORECASE)
+_COMMITTING_SCRIPT = re.compile(r"(^|;) ?(CALL|COMMIT|END|PREPARE TRANSACTION)\b", re.IGNORECASE)
 
 
 class RetryGuard:
@@ -102,7 +126,7 @@ class RetryGuard:
                 return
             self._set_mark()
             self._calls = [self._set_mark]
-        if app_lock_timeouts.may_undo_settings(statement):
+        if _may_undo_settings(statement):
             self._mark = None
         calls = None if hasattr(cursor, "name") else self._calls  # A server-side cursor can execute only queries.
         try:
@@ -118,7 +142,7 @@ class RetryGuard:
             self._calls = None if has_read else calls  # Later statements may depend on these rows.
 
     def _execute_alone(self, cursor: Any, call: Callable[[Any], object], statement: str) -> None:
-        if (timeout_ms := app_lock_timeouts.single_attempt_timeout_ms(statement)) is None:
+        if (timeout_ms := single_attempt_timeout_ms(statement)) is None:
             # The server's error means that it has rolled back a statement that cannot commit by itself.
             self._retry(cursor, [call], lambda: _try_statement(self.connection, "ROLLBACK"))
             if not self._is_idle():  # The statement was BEGIN.
@@ -131,7 +155,7 @@ class RetryGuard:
             call(cursor)
         except runner.IN_USE as error:
             self.roll_back()
-            part = f"{app_lock_timeouts.summary(statement)} may have committed too, for example an invalid index. "
+            part = f"{_summarize(statement)} may have committed too, for example an invalid index. "
             raise describe_partial_commit(self.revision, part) from error
         finally:
             if is_changed:
@@ -280,3 +304,33 @@ _LISTENERS: dict[str, Any] = {
     "do_executemany": partial(_execute, "executemany"),
     "do_execute_no_params": partial(_execute, "execute"),
 }
+
+
+def single_attempt_timeout_ms(statement: str) -> int | None:
+    """Return the lock timeout for a statement that must not be retried, or None for any other statement.
+
+    In an autocommit block, most statements get a short lock timeout and are retried, because readers and writers queue
+    behind a waiting statement.
+    """
+    keywords = _keywords(statement)
+    if _NON_BLOCKING.match(keywords):
+        return lock_timeouts.non_blocking_timeout_ms()
+    is_block = re.match(r"[; ]*DO\b", keywords, re.IGNORECASE)
+    has_nested_comment = re.search(r"/\*(?:(?!\*/).)*/\*", statement, re.DOTALL)  # It could hide any keyword.
+    commits = _COMMITTING_SCRIPT.search(keywords) or (is_block and _COMMITTING_BLOCK.search(statement))
+    return _COMMITTING_TIMEOUT_MS if commits or has_nested_comment else None
+
+
+def _may_undo_settings(statement: str) -> bool:
+    return bool(re.search(r"(^|;) ?(ROLLBACK(?! TO )|ABORT|RESET ALL)", _keywords(statement), re.IGNORECASE))
+
+
+def _summarize(statement: str) -> str:
+    """Return the start of a statement for an error message, without its comments and string literals."""
+    bare = _QUOTED_OR_COMMENT.sub(lambda match: match[0] if match[0].startswith('"') else " ", statement)
+    return " ".join(bare.split())[:_SUMMARY_LENGTH]
+
+
+def _keywords(statement: str) -> str:
+    """Return a statement on one line, without comments, and with `_` in place of each quoted name or string."""
+    return " ".join(_QUOTED_OR_COMMENT.sub(lambda match: " _ " if match["quoted"] else " ", statement).split())
