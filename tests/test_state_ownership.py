@@ -8,7 +8,7 @@ import pytest
 from tests.test_layers import TREES
 
 OWNERS = {"aio._postgres.transaction": "AsyncTransaction", "aio._postgres.checkout": "AsyncCheckout"}
-OTHER_CLASSES = {"call.state", "connection.state", "transaction.connection.state"}
+OTHER_CLASSES = {"call.state", "connection.state", "context.is_callers", "transaction.connection.state"}
 """The assignments to an attribute that only has the same name as one of theirs."""
 
 

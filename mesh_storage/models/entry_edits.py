@@ -9,7 +9,7 @@ from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
-from mesh_storage._util.open_unit import OPEN_UNIT
+from mesh_storage._util.open_unit import EDITING
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import READER
 from mesh_storage.models.inspection import key_names
@@ -18,8 +18,8 @@ from mesh_storage.models.runtime import LogEntry, Message
 
 def note_assignment(state: InstanceState[Any], *_: object) -> None:
     """Report an assignment to the transaction that has returned the entry, and let a retry undo it."""
-    if (unit := OPEN_UNIT.get()) is not None and state.key is not None and state.session_id is None:
-        unit.transaction.scopes.note_edit(state)
+    if (editing := EDITING.get()) is not None and state.key is not None and state.session_id is None:
+        editing.scopes.note_edit(state)
     entry = state.obj()
     if (reader := getattr(entry, READER, None)) is not None and (transaction := reader()) is not None:
         transaction.note_entry_edit(entry)

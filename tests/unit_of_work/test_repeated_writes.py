@@ -3,14 +3,26 @@
 import random
 import subprocess
 import sys
+from contextvars import copy_context
 
 import pytest
 from sqlalchemy import JSON, Integer, Text, TypeDecorator, event, inspect, select
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
-from mesh_storage import ConfigEntry, LogEntry, Mesh, Message, Node, NodeState, Route, RoutingEntry, StateEntry
+from mesh_storage import (
+    AlreadyExistsError,
+    ConfigEntry,
+    LogEntry,
+    Mesh,
+    Message,
+    Node,
+    NodeState,
+    Route,
+    RoutingEntry,
+    StateEntry,
+)
 from tests.support.both_apis import without_pooler
-from tests.support.helpers import message, node
+from tests.support.helpers import message, node, undone
 from tests.support.model_rows import MODELS, PARENTS, build_values, list_columns
 from tests.support.processes import ROOT
 from tests.unit_of_work.repeated_writes import CASES, ROLLBACKS, ModelWrites, repeat
@@ -94,6 +106,29 @@ def test_repeated_write_of_a_node_subclass_stores_the_same_row(mesh_storage_url)
     command = [sys.executable, "-m", "tests.unit_of_work.node_subclass_program", mesh_storage_url]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_id_of_a_rejected_node_does_not_decide_what_put_matches(storage):
+    stored = storage.nodes.add(node())
+    rejected = node(port=22)
+    with pytest.raises(AlreadyExistsError):
+        storage.nodes.add(rejected)
+    assert storage.repository(Node).put(rejected).id == stored.id
+    assert storage.nodes.get(stored.id).port == 22
+
+
+def test_savepoint_undoes_an_edit_although_another_context_has_opened_the_block(mesh_storage):
+    """FastAPI runs a sync dependency and its endpoint in different contexts."""
+    outside = mesh_storage.nodes.add(node(port=10))
+    block = mesh_storage.begin()
+    uow = copy_context().run(block.__enter__)
+    with undone(uow):
+        outside.port += 1
+        uow.nodes.update(outside)
+    outside.port += 100
+    uow.nodes.update(outside)
+    copy_context().run(block.__exit__, None, None, None)
+    assert mesh_storage.nodes.get(outside.id).port == 110
 
 
 def update_entry(name, model, origin, old, new):

@@ -100,11 +100,6 @@ class Snapshot:
             elif not is_loadable and name in self._originals:
                 self._originals[name] = _copy_queue(self._originals[name])
 
-    def keep_generated(self, name: str, value: Any) -> None:
-        """Add a value that the caller has not assigned."""
-        self.values[name] = value
-        self._originals.pop(name, None)
-
     def revert(self, name: str, member: Any, *, is_removal: bool) -> None:
         """Leave out a change that precedes its event, as with `pop` and in a collection that is never loaded."""
         queue: Any = self._originals.get(name)

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from sqlalchemy.orm import ONETOMANY, RelationshipProperty
-from sqlalchemy.orm.attributes import flag_modified
+from sqlalchemy.orm.attributes import flag_modified, set_attribute
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import originals_of, parents_of
@@ -105,7 +105,7 @@ def _copy_columns(source: State, target: State) -> None:
         value = source.dict[name]
         if target.detached and name in originals_of(target) and target.dict.get(name, value) != value:
             raise _contradiction(target, name)
-        setattr(target.obj(), name, value)
+        set_attribute(target.obj(), name, value)
         flag_modified(target.obj(), name)
 
 
