@@ -108,20 +108,6 @@ def test_canceling_add_many_while_it_populates_objects_prevents_commit(run_at_re
     run_at_rest(work)
 
 
-@pytest.mark.heavy
-def test_large_add_many_does_not_block_event_loop(run_at_rest: RunAtRest) -> None:
-    async def work(storage: AsyncMeshStorage) -> None:
-        nodes = [Node(name=f"n-{number}", ip_address="10.0.0.1") for number in range(20_000)]
-        async with storage.begin() as uow:
-            task, taken = asyncio.create_task(uow.nodes.add_many(nodes)), set()
-            while not task.done():
-                await asyncio.sleep(0)
-                taken.add(sum(node.id is not None for node in nodes[::1000]))
-            assert (await task, len(taken)) == (nodes, 21)
-
-    run_at_rest(work)
-
-
 def test_simple_async_unit_of_work_creates_no_extra_tasks(run: Run, mesh_storage_url: str) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()

@@ -91,6 +91,14 @@ def test_batched_objects_are_loaded_in_the_context_of_each_caller_and_share_no_v
     assert first.samples is not second.samples
 
 
+def test_reads_are_still_batched_after_a_unit_of_work_has_tracked_the_model(url: str) -> None:
+    with opened(url, pool_size=1) as storage:
+        storage.run(lambda uow: uow.repository(Reading).get(ID, 1))
+        with executed() as statements:
+            outcomes(storage, [partial(storage.repository(Reading).get, ID, 1)] * 3)
+    assert sum("FROM readings" in statement for statement in statements) == 1
+
+
 def test_batched_read_finds_a_key_that_the_server_considers_equal(url: str) -> None:
     with opened(url, pool_size=1) as storage, opened(url, auto_batch=False) as unbatched:
         for model, keys in ((Token, [str(ID), str(ID).upper(), str(UUID(int=1))]), (Account, ["ann", "ann ", "bob"])):
