@@ -1,4 +1,4 @@
-"""Alembic, OpenTelemetry and dotenv have no version cap, so the library must work without their private names."""
+"""Alembic and OpenTelemetry have no version cap, so the library must work without their private names."""
 
 import io
 import sys
@@ -9,11 +9,10 @@ from alembic.runtime.environment import EnvironmentContext
 from alembic.runtime.migration import MigrationContext
 from opentelemetry.trace import ProxyTracer
 
-from mesh_storage import ConfigurationError, MeshStorage, Telemetry, schema
+from mesh_storage import MeshStorage, Telemetry, schema
 from mesh_storage._adapters.alembic import get_command
 from mesh_storage._adapters.opentelemetry import Series
 from mesh_storage.schema import deploy
-from mesh_storage.settings import env_file
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import rows
 from tests.telemetry.recorder import Recorder
@@ -124,16 +123,3 @@ def test_global_tracer_records_without_tracer_attribute(mesh_storage_url, hide, 
         storage.state.find("key")
     assert misses
     assert len(recorder.spans()) == 2
-
-
-@pytest.mark.parametrize("has_parser", [True, False])
-def test_env_file_needs_dotenv_parser_only_to_avoid_a_warning(tmp_path, monkeypatch, caplog, has_parser) -> None:
-    if not has_parser:
-        monkeypatch.delattr("dotenv.parser.parse_stream")
-    path = tmp_path / ".env"
-    path.write_text("export MESH_A=1 # one\nMESH_B='${MESH_A}'\nMESH_C=${MESH_A}")
-    assert env_file.read(path, "MESH_") == {"MESH_A": "1", "MESH_B": "${MESH_A}", "MESH_C": "1"}
-    path.write_text("MESH_A=1\nMESH_B='open")
-    with pytest.raises(ConfigurationError, match="line 2 is not NAME=VALUE"):
-        env_file.read(path, "MESH_")
-    assert ("line 1" in caplog.text) != has_parser

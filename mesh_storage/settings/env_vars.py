@@ -1,4 +1,4 @@
-"""Read settings from environment variables and `.env` files, and warn about unknown variables with the same prefix."""
+"""Find the variables that `Settings` would ignore or misread. pydantic-settings reads the values."""
 
 from __future__ import annotations
 
@@ -9,100 +9,114 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from itertools import chain, product
 from pathlib import Path
+from typing import Any
+
+from dotenv import dotenv_values
+from pydantic import AliasChoices
+from pydantic.fields import FieldInfo
+from pydantic_settings import BaseSettings
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.settings import env_file
 
 logger = logging.getLogger("mesh_storage")
 
-Files = Sequence[str | Path | env_file.Pipe] | None
-"""The `.env` files to read, or None for the environment."""
 PREFIX = "MESH_STORAGE_"
 _GO_NAMES = {"max_connections": "pool_size", "MAX_CONNECTIONS": "POOL_SIZE"}
-_TEST_PREFIX = "TEST_"
-"""The prefix, after `MESH_STORAGE_`, of the variables that configure `mesh_storage.testing`."""
 _KUBERNETES_VARIABLE = re.compile(
-    r"(\w+_)?(SERVICE_HOST=.*|SERVICE_PORT(_\w+)?=.*|PORT=(tcp|udp|sctp)://.*|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=.*)",
+    r"\w+_(SERVICE_HOST=.*|SERVICE_PORT(_\w+)?=.*|PORT=(tcp|udp|sctp)://.*|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=.*)",
     re.DOTALL,
 )
-"""Matches the variables that Kubernetes injects into each pod for a Service whose name matches the settings prefix.
-
-See "Discovering services" in the Kubernetes manual.
-"""
-_SERVICE_ADDRESS = re.compile(r"(tcp|udp|sctp)://([\d.]+|\[[\da-f:]+\]):\d+")
+"""Matches the variables that Kubernetes sets for each Service ("Discovering services" in its manual)."""
 
 
-def find_service_addresses(variables: Mapping[str, str | None]) -> set[str]:
-    """Return the values, such as `tcp://10.0.0.1:80`, that Kubernetes may have set for the port of a Service."""
-    return {
-        value
-        for name, value in variables.items()
-        if value and _SERVICE_ADDRESS.fullmatch(value) and _KUBERNETES_VARIABLE.fullmatch(f"{name.upper()}={value}")
-    }
+def is_unset(name: str, value: str | None) -> bool:
+    """Return whether a variable is blank, or comes from a Kubernetes Service that is named like the prefix."""
+    return value is None or not value.strip() or bool(_KUBERNETES_VARIABLE.fullmatch(f"{name.upper()}={value}"))
 
 
-def read(
-    aliases: Mapping[str, Sequence[str]], prefix: str, files: Files, encoding: str | None = None
-) -> dict[str, str]:
-    """Return the values of the settings that are the keys of `aliases`."""
-    if not aliases:  # An empty pattern would match every line.
-        return {}
-    # Later names take precedence.
-    settings = {
-        name.upper(): setting for setting, others in aliases.items() for name in (prefix + setting, *reversed(others))
-    }
-    given = _read_variables(rf"(?<!\w)(?:{'|'.join(map(re.escape, settings))})(?![\w.-])", prefix, files, encoding)
-    return {setting: given[name] for name, setting in settings.items() if name in given}
+class Variables:
+    """The environment and the `.env` files of one class of settings. `arguments` are those of its constructor."""
+
+    def __init__(self, model: type[BaseSettings], arguments: Mapping[str, Any]) -> None:
+        options = {name[1:]: value for name, value in arguments.items() if name.startswith("_")}
+        self._model = model
+        self._config: dict[str, Any] = {**model.model_config, **options}
+        self.prefix: str = self._config["env_prefix"].upper()
+        # Only pydantic-settings may read a pipe, because a second read would find it empty.
+        self._files = [path for path in _list_paths(self._config["env_file"]) if not _is_pipe(path)]
+        self._aliases = {name: _list_aliases(field) for name, field in model.model_fields.items()}
+
+    def check(self, arguments: Iterable[str], library: Collection[str]) -> None:
+        """Raise `ConfigurationError` for a likely mistake, and warn about the variables that name no setting."""
+        known = {*self._aliases}.union(*self._aliases.values())
+        if wrong := sorted(name for name in arguments if name not in known and not name.startswith("_")):
+            raise ConfigurationError(f"invalid setting {_describe_problems(wrong, known)}")
+        if not self.prefix and any(len(base.__bases__) > 1 for base in self._model.__mro__):
+            raise ConfigurationError(
+                f"{self._model.__name__} has several base classes and no env_prefix, so it would read variables such "
+                "as HOST and USER; give it an env_prefix"
+            )
+        names = "|".join(map(re.escape, self._list_names(library)))
+        pattern = re.compile(rf"(?<!\w)(?:{names})(?![\w.-])", re.IGNORECASE)
+        for path in self._files:
+            if problem := env_file.find_problem(path, self._config["env_file_encoding"], pattern):
+                raise ConfigurationError(f"invalid setting '{path.name}': {problem}")
+        # In a file, an application's own prefix may also be that of variables which are no concern of the library.
+        given = self._read(self._files if self.prefix == PREFIX else ()) if self.prefix else ()
+        own = tuple(self._list_names(self._aliases.keys() - library))  # A nested field has longer names.
+        if unknown := [name for name in given if self._is_unknown(name, self.prefix) and not name.startswith(own)]:
+            _warn(tuple(sorted(name.removeprefix(self.prefix) for name in unknown)), frozenset(known), self.prefix)
+
+    def check_unread(self, fields: Iterable[str]) -> None:
+        """Raise if one of these unset fields has a variable with the library's prefix, which this class ignores."""
+        secrets = (file.name.upper() for path in _list_paths(self._config["secrets_dir"]) for file in path.glob("*"))
+        given = {*self._read(self._files or [Path(".env")]), *secrets}
+        for name in fields:
+            if f"{PREFIX}{name.upper()}" in given:
+                raise ConfigurationError(
+                    f"{PREFIX}{name.upper()} is set, but {self._model.__name__} does not read it; set "
+                    f"{self.prefix}{name.upper()}, and check the env_file and the sources of that class"
+                )
+
+    def check_misnamed_url(self) -> None:
+        """Raise instead of opening the default database, if an unknown variable has the URL of a server."""
+        for name, value in sorted(self._read(self._files).items()):
+            if value.strip().startswith("postgres") and any(self._is_unknown(name, p) for p in (self.prefix, PREFIX)):
+                raise ConfigurationError(
+                    f"'{name}' looks like a database URL but is not a known setting; rename it to {self.prefix}URL"
+                )
+
+    def _list_names(self, fields: Iterable[str]) -> list[str]:
+        return [name.upper() for field in fields for name in (self.prefix + field, *self._aliases[field])]
+
+    def _is_unknown(self, name: str, prefix: str) -> bool:
+        is_known = name.removeprefix(prefix).lower() in self._aliases or name in self._list_names(self._aliases)
+        return name.startswith(prefix) and not is_known and not name.startswith(f"{prefix}TEST_")
+
+    def _read(self, files: Iterable[Path]) -> dict[str, str]:
+        variables: dict[str, str | None] = {}
+        for path in files:
+            with suppress(OSError, UnicodeError):  # `check` reports these errors for the files that the class reads.
+                variables |= dotenv_values(path, encoding=self._config["env_file_encoding"]) if path.is_file() else {}
+        pairs = (*variables.items(), *os.environ.items())
+        return {name.upper(): value for name, value in pairs if value and not is_unset(name, value)}
 
 
-def _read_variables(pattern: str, prefix: str, files: Files, encoding: str | None = None) -> dict[str, str]:
-    """Return the variables whose names match, unless they are empty or come from Kubernetes."""
-    # If a variable exists in both uppercase and lowercase, the uppercase variable wins.
-    environment = sorted(os.environ.items(), reverse=True) if files is None else ()
-    variables = {name.upper(): value for name, value in environment if value.strip()}
-    for file in files or ():
-        variables |= env_file.read(file, pattern, encoding)
-    return {
-        name: value
-        for name, value in variables.items()
-        if re.match(pattern, name) and value.strip()
-        if not _KUBERNETES_VARIABLE.fullmatch(f"{name.removeprefix(prefix)}={value}")
-    }
+def _list_paths(given: str | Path | Sequence[str | Path] | None) -> list[Path]:
+    return [Path(path).expanduser() for path in ([given] if isinstance(given, (str, Path)) else given or ())]
 
 
-def warn_of_unknown(
-    aliases: Mapping[str, Sequence[str]], own: Collection[str], prefix: str, files: Files, encoding: str | None
-) -> None:
-    """Warn about variables with the prefix, but name no setting. `own` are the fields that a subclass has added."""
-    # In a file, an application's own prefix may also be that of variables which are no concern of the library.
-    if prefix == PREFIX or (prefix and files is None):
-        pattern = re.escape(prefix) + "".join(f"(?!{name.upper()})" for name in own)
-        given = _read_variables(pattern, prefix, files, encoding).keys() - map(str.upper, chain(*aliases.values()))
-        names = sorted(name.removeprefix(prefix) for name in given)
-        if names := [name for name in names if _is_unknown(name, aliases)]:
-            _warn(tuple(names), frozenset(aliases), prefix)
+def _is_pipe(path: Path) -> bool:
+    with suppress(OSError):  # `env_file.find_problem` reports this error.
+        return path.is_fifo()
+    return False
 
 
-def misnamed_url(known: Collection[str], prefix: str, files: Files) -> str | None:
-    """Return the name of a variable that has either prefix and a PostgreSQL URL, but is not a known setting."""
-    for start, source in product((prefix, PREFIX), (None, files)):
-        with suppress(ConfigurationError):
-            for name, value in sorted(_read_variables(re.escape(start), start, source).items()):
-                if _is_unknown(name.removeprefix(start), known) and value.strip().startswith("postgres"):
-                    return name
-    return None
-
-
-def _is_unknown(name: str, known: Collection[str]) -> bool:
-    return name.lower() not in known and not name.startswith(_TEST_PREFIX)
-
-
-def unknown(names: Iterable[str], known: Collection[str]) -> str | None:
-    """Return an error message for arguments that are not settings, or None if all arguments are valid."""
-    wrong = sorted(name for name in names if name not in known and not name.startswith("_"))
-    return f"invalid setting {_describe_problems(wrong, known)}" if wrong else None
+def _list_aliases(field: FieldInfo) -> list[str]:
+    alias = field.validation_alias
+    return [name for name in (alias.choices if isinstance(alias, AliasChoices) else [alias]) if isinstance(name, str)]
 
 
 @cache

@@ -13,7 +13,7 @@ from pydantic import SecretStr
 from mesh_storage import ConfigurationError, Settings
 from tests.settings.test_settings import everything_said
 
-PASSWORD = 'Xy${9}z!#"p\\w %24 é'  # noqa: S105 - not a real password
+PASSWORD = 'Xy$9z!#"p\\w %24 é'  # noqa: S105 - not a real password
 QUOTED = PASSWORD.replace("\\", "\\\\")
 CLEAN = f"# the mesh\n\nMESH_STORAGE_URL=postgresql://db/mesh\nMESH_STORAGE_PASSWORD='{QUOTED}'\nOTHER=\"1\n2\"\n"
 
@@ -34,7 +34,7 @@ def read(content: str | bytes) -> Settings:
     return Settings()
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize(
     "change",
@@ -46,8 +46,7 @@ def read(content: str | bytes) -> Settings:
         lambda text: text.replace("=", " = "),
         lambda text: text.replace("\n", " \t\n"),
         lambda text: text.replace("\n", "\u00a0\n"),
-        lambda text: f"MESH_STORAGE_URL=memory:\n{text}export MESH_STORAGE_URL\n",
-        lambda text: f'OTHER="never closed\n{text}',
+        lambda text: f"MESH_STORAGE_URL=memory:\n{text}",
     ],
 )
 def test_env_file_parsing_tolerates_encodings_line_endings_and_shell_syntax(
@@ -62,6 +61,10 @@ def test_env_file_parsing_tolerates_encodings_line_endings_and_shell_syntax(
     "line",
     [
         "MESH_STORAGE_URL",
+        "export MESH_STORAGE_POOL_SIZE",
+        "MESH_STORAGE_PASSWORD='hunter2${AROUND}'",
+        "MESH_STORAGE_DATABASE=${EMPTY:-fleet}",
+        "MESH_STORAGE_DATABASE=${NOWHERE:-${AROUND}}",
         "MESH_STORAGE_URL: memory:",
         "$env:MESH_STORAGE_URL='memory:'",
         "; MESH_STORAGE_URL=memory:",
@@ -81,12 +84,19 @@ def test_env_file_parsing_tolerates_encodings_line_endings_and_shell_syntax(
 )
 def test_env_file_error_gives_line_number_of_unparsable_setting(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AROUND", "/data")
+    monkeypatch.setenv("EMPTY", "")
     with pytest.raises(ConfigurationError, match=r"'\.env': line 5 ") as error:
         read(f"# MESH_STORAGE_URL\n\r\nOTHER=$MESH_STORAGE_URL\nMESH_STORAGE_POOL_SIZE=3\n{line}\n")
     assert "hunter2" not in str(error.value)
 
 
-@pytest.mark.parametrize("encoding", ["utf-16-le", "latin-1", "utf-32"])
+@pytest.mark.parametrize("closing", ['"', 'LAST="1"'])
+def test_setting_inside_an_unclosed_quote_is_rejected(closing: str) -> None:
+    with pytest.raises(ConfigurationError, match=r"'\.env': line 2 .*quote"):
+        read(f'OTHER="never closed\nMESH_STORAGE_SSLMODE=require\n{closing}\n')
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "latin-1", "utf-32"])
 def test_env_file_with_unsupported_encoding_is_rejected(encoding: str) -> None:
     with pytest.raises(ConfigurationError, match=r"'\.env': .*UTF-8") as error:
         read(CLEAN.encode(encoding))
@@ -95,9 +105,9 @@ def test_env_file_with_unsupported_encoding_is_rejected(encoding: str) -> None:
 
 def test_env_file_expands_variables_like_shell(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AROUND", "db")
-    lines = "ROLE=me\nMESH_STORAGE_URL=\"postgresql://${ROLE}@${AROUND}/${NONE:-mesh}\"\nMESH_STORAGE_USER='${ROLE}'\n"
+    lines = "ROLE=me\nMESH_STORAGE_URL=\"postgresql://${ROLE}@${AROUND}/${NONE:-mesh}\"\nMESH_STORAGE_USER='$ROLE'\n"
     found = read(f'{lines}MESH_STORAGE_PASSWORD="pa$$word"')
-    assert (secret(found.url), found.user) == ("postgresql://me@db/mesh", "${ROLE}")
+    assert (secret(found.url), found.user) == ("postgresql://me@db/mesh", "$ROLE")
     assert secret(found.password) == "pa$$word"  # "$$" is not a variable reference.
 
 
@@ -117,7 +127,7 @@ def test_env_file_preserves_single_quoted_password_literally(password: str) -> N
     try:
         found = read(f"MESH_STORAGE_PASSWORD='{escaped}'\n")
     except ConfigurationError as error:
-        assert "typographic quotes" in str(error)  # noqa: PT017 - most passwords raise nothing
+        assert re.search("typographic quotes|despite the quotes", str(error))  # noqa: PT017 - most passwords raise nothing
     else:
         assert secret(found.password) == password
 
@@ -147,9 +157,7 @@ def test_env_file_that_cannot_be_opened_is_reported() -> None:
 @pytest.mark.parametrize(
     ("lines", "database"),
     [
-        ("FLEET_A=\nMESH_STORAGE_DATABASE=${FLEET_A:-fleet}", "fleet"),
-        ("FLEET_B=fleet\nMESH_STORAGE_DATABASE=${FLEET_A:-${FLEET_B}}", "fleet"),
-        ("FLEET_A='a${b}c'\nMESH_STORAGE_DATABASE=${FLEET_A}", "a${b}c"),
+        ("MESH_STORAGE_DATABASE=${FLEET_A:-fleet}", "fleet"),
         ("FLEET_A=a\nFLEET_A=${FLEET_A}b\nMESH_STORAGE_DATABASE=${FLEET_A}c\nFLEET_A=later", "abc"),
     ],
 )

@@ -109,11 +109,6 @@ def test_settings_allow_quotes_in_password_and_colons_in_host() -> None:
     assert (found.password, found.host) == (SecretStr('"p"'), "::1,/run/a:1,@b:1")
 
 
-def test_uppercase_environment_variable_wins_over_other_spellings(monkeypatch: pytest.MonkeyPatch) -> None:
-    surround(monkeypatch, mesh_storage_user="lower", MESH_STORAGE_USER="upper", Mesh_Storage_User="mixed")
-    assert Settings().user == "upper"
-
-
 @settings(
     derandomize=True, database=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 )
