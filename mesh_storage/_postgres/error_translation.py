@@ -186,8 +186,10 @@ def translate(error: Exception) -> MeshStorageError:
     if isinstance(error, sqlalchemy.exc.StatementError) and isinstance(error.orig, sqlalchemy.exc.InvalidRequestError):
         return InvalidInputError("a parameter of the statement has no value; see the cause")
     if isinstance(error, sqlalchemy.orm.exc.StaleDataError):
+        table = re.search(r" on table ('[^']+')", str(error))
         return ConflictError(
-            "a row that the session changed or deleted now has another version or no longer exists",
+            f"a row{f' of {table[1]}' if table else ''} that the session changed or deleted now has another version or "
+            "no longer exists; read it and change it again",
             compared=error.compared if isinstance(error, StaleVersionError) else None,
         )
     if isinstance(error, (UnicodeError, OverflowError)):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from sqlalchemy.orm import InstanceState
@@ -28,25 +28,33 @@ def note_assignment(state: InstanceState[Any], *_: object) -> None:
 class EditedEntries(dict[int, Any]):
     """The entries with an assignment that no write has followed, by their `id()`."""
 
-    def note_write(self, model: type, keys: Iterable[object]) -> None:
-        """Accept the edits of the entries with these keys, because the caller has decided what their rows contain."""
+    def forget_written(self, model: type, keys: Iterable[object], names: Collection[str] | None) -> dict[int, Any]:
+        """Remove and return the entries with these keys, if a write decides all their edited attributes."""
         written = {key for key in keys if isinstance(key, str)}
-        name = key_names(model)[0]
-        for number, entry in [*self.items()]:
-            if entry.__class__ is model and isinstance(key := entry.__dict__.get(name), str) and key in written:
-                del self[number]
+        key_name = key_names(model)[0]
+        return {
+            number: self.pop(number)
+            for number, entry in [*self.items()]
+            if entry.__class__ is model and isinstance(key := entry.__dict__.get(key_name), str) and key in written
+            if names is None or originals_of(instance_state(entry)).keys() <= {key_name, *names}
+        }
 
     def check(self) -> None:
-        """Raise `InvalidInputError` if an entry still differs from what was read."""
+        """Refuse the commit if an edit is left."""
         for entry in self.values():
-            state: InstanceState[Any] = instance_state(entry)
-            for name in originals_of(state) if state.session is None else ():
-                if state.attrs[name].history.has_changes():
-                    field = f"{type(entry).__name__}.{name}"
-                    remedy = "a stored one cannot change" if isinstance(entry, (Message, LogEntry)) else None
-                    raise InvalidInputError(
-                        f"{field} was assigned, but not stored; {remedy or 'pass the entry to update()'}, or assign "
-                        "to a copy.copy() of it",
-                        field=field,
-                    )
+            check_stored(entry)
         self.clear()
+
+
+def check_stored(entry: object) -> None:
+    """Raise `InvalidInputError` if an entry differs from what was read."""
+    state: InstanceState[Any] = instance_state(entry)
+    for name, original in originals_of(state).items() if state.session is None else ():
+        # `+=` changes a list in place, and then assigns it.
+        is_mutated = isinstance(original, (dict, list)) and original is state.dict.get(name)
+        if is_mutated or state.attrs[name].history.has_changes():
+            field = f"{type(entry).__name__}.{name}"
+            is_fixed = isinstance(entry, (Message, LogEntry))
+            remedy = "a stored one cannot change, so" if is_fixed else "pass the entry to update(), or"
+            message = f"{field} was assigned, but not stored; {remedy} assign to a copy.copy() of it"
+            raise InvalidInputError(message, field=field)

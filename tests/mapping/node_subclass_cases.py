@@ -133,6 +133,16 @@ def test_node_subclass_repository_has_node_specific_methods(storage: MeshStorage
         assert devices.get_by_name("renamed").id == second.id
 
 
+def test_write_of_a_subclass_refreshes_the_node_for_its_row(storage: MeshStorage) -> None:
+    stored = storage.repository(Device).add(device("d"))
+    with storage.begin() as uow:
+        node = uow.nodes.get(stored.id)
+        uow.repository(Device).get(stored.id).port = 1
+        assert uow.nodes.get(stored.id).port == 1
+        node.port += 1
+    assert storage.nodes.get(stored.id).port == 2
+
+
 def test_errors_omit_values_of_node_subclass_columns(storage: MeshStorage) -> None:
     storage.run(lambda uow: uow.repository(Device).add(device("a", serial="s3cret")))
     with pytest.raises(AlreadyExistsError, match=r"Device\.serial") as error:

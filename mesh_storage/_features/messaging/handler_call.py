@@ -5,6 +5,7 @@ from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from mesh_storage._features.messaging.types import Delivery, get_message_id
+from mesh_storage._mapping.mutation_tracking import RetriedValues
 
 LeaseId: TypeAlias = tuple[str, str, int]
 """The receiver, message id and token of a claim."""
@@ -26,8 +27,8 @@ class HandlerCall:
     Otherwise, the call has one delivery, whose attempt is counted before the handler starts."""
     is_suspect: bool = False
     """Whether the delivery may have crashed a worker. A worker runs only one such call at a time."""
-    has_conflicted: bool = False
-    """Whether the handler is being called again after a conflict."""
+    retried: RetriedValues | None = None
+    """Set once the handler is being called again after a conflict."""
     unsettled: dict[LeaseId, Delivery] = field(default_factory=dict[LeaseId, Delivery])
     """The deliveries that the consumer acknowledges when the running handler returns."""
 

@@ -132,7 +132,7 @@ def _prefer_own_rows(session: Session, found: list[Found], by: Names) -> list[Fo
     keys = model_of(doubtful[0].__class__).keys
     own_rows = {id(entity): row for entity, row in _find_rows(session, doubtful, keys, lock=False) if row}
     for entity, row in found:
-        if row and id(entity) in own_rows:
+        if row and (id(entity) in own_rows or _is_edited(entity, by)):
             name = type(entity).__name__
             raise AlreadyExistsError(
                 f"another {name} has this {' and '.join(by)}, and put would overwrite it; choose another {by[-1]}, or "

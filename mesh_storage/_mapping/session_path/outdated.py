@@ -37,7 +37,7 @@ _State = InstanceState[Any]
 
 
 class OutdatedObjects:
-    """The objects of one Session that no query has returned since the last commit."""
+    """The objects of one Session that no query has returned since the last commit, or since they joined it."""
 
     is_renewing = False
     """Whether a query is running whose objects will be renewed, so that the queries which it causes need not be."""
@@ -54,6 +54,22 @@ class OutdatedObjects:
         self.relationships = {state for state, _ in list_loaded(self.columns)}
         for state in self.columns:  # SQLAlchemy would ignore an object's removal from any other parent.
             parents_of(state).clear()
+
+    def add(self, states: Collection[_State]) -> None:
+        """Include objects from outside, which this transaction has not read."""
+        self.columns.update(states)
+        self.relationships.update(state for state, _ in list_loaded(states))
+
+    def renew_other_classes(self, written: Collection[Any]) -> None:
+        """Refresh the other objects for these rows. Without a discriminator, a subclass has its own identity keys."""
+        keys = {
+            mapper.identity_key_from_primary_key(state.identity)
+            for state in map(instance_state, written)
+            for mapper in state.mapper.base_mapper.self_and_descendants
+            if state.identity and mapper is not state.mapper and mapper.polymorphic_on is None and not mapper.concrete
+        }
+        others = (entity for entity in map(self._session.identity_map.get, keys) if entity is not None)
+        self.renew_columns({*map(instance_state, others)} - {*map(instance_state, written)} if keys else set())
 
     def note_read(self, states: Collection[_State]) -> None:
         self.columns.difference_update(states)

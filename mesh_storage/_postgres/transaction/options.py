@@ -88,9 +88,10 @@ class TransactionOptions(NamedTuple):
             raise StorageTimeoutError("the unit of work exceeded its timeout")
         return self._replace(timeout=max(_RESOLUTION_S, round(self.timeout - seconds, 3)))
 
-    def check_writable(self) -> None:
+    def check_writable(self, edited: object = None) -> None:
         if self.read_only:
-            raise InvalidInputError("this unit of work is read-only", field="read_only")
+            change = "" if edited is None else f", but a {type(edited).__name__} was changed; expunge it first"
+            raise InvalidInputError(f"this unit of work is read-only{change}", field="read_only")
 
     @property
     def has_snapshot(self) -> bool:

@@ -96,7 +96,7 @@ class AsyncHandlerTransaction(_LockingTransaction):
 
     async def _lock(self, groups: Collection[list[Delivery]]) -> None:
         """Lock the deliveries of each receiver. After a conflict, pay more to rule out those that the queue causes."""
-        is_retry = self._call.has_conflicted
+        is_retry = self._call.retried is not None
         tids: list[str] = []
         if is_retry and not self.pool.is_distributed and not self._has_locked_table:
             tids = [tid for group in groups for (tid,) in await self._run(batches.LOCATE, leases(group))]

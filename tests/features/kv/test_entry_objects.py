@@ -11,6 +11,7 @@ import pytest
 from mesh_storage import ConfigEntry, ConflictError, InvalidInputError, Message, Node, NotFoundError
 from mesh_storage._util import call_sites
 from tests.support import both_apis
+from tests.support.helpers import message, undone
 
 storage = both_apis.storage
 
@@ -195,8 +196,6 @@ def test_update_refuses_an_entry_without_a_value(storage):
 WRITES = {
     "put": lambda states: states.put("key", {"count": 1}),
     "put_many": lambda states: states.put_many({"key": {"count": 1}}),
-    "merge": lambda states: states.merge("key", {"count": 1}),
-    "merge_many": lambda states: states.merge_many({"key": {"count": 1}}),
     "delete": lambda states: states.delete("key"),
 }
 
@@ -214,6 +213,73 @@ def test_write_of_its_key_accepts_an_earlier_assignment_only(storage, write):
         entry.state = {"count": 2}
         with pytest.raises(InvalidInputError, match="was assigned, but not stored"):
             uow.commit()
+
+
+def update_in_failed_savepoint(uow, entry):
+    with undone(uow):
+        uow.node_states.update(entry)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda uow, _: uow.node_states.merge("key", {"other": 1}),
+        lambda uow, _: uow.node_states.merge_many({"key": {"other": 1}}),
+        lambda uow, _: uow.node_states.update(uow.node_states.get("key")),
+        update_in_failed_savepoint,
+    ],
+)
+def test_write_that_does_not_store_an_assignment_does_not_hide_it(storage, write):
+    storage.node_states.put("key", {"count": 0})
+    with storage.unit_of_work() as uow:
+        entry = uow.node_states.get("key")
+        entry.state = {"count": 1}
+        write(uow, entry)
+        with pytest.raises(InvalidInputError, match=r"NodeState\.state was assigned"):
+            uow.commit()
+
+
+def test_put_does_not_hide_an_assigned_expiry(storage):
+    with storage.unit_of_work() as uow:
+        entry = uow.state.put("key", b"", ttl=60)
+        entry.expires_at = None
+        uow.state.put("key", entry.value, ttl=60)
+        with pytest.raises(InvalidInputError, match=r"StateEntry\.expires_at was assigned"):
+            uow.commit()
+
+
+def test_augmented_assignment_is_not_lost(storage):
+    with pytest.raises(InvalidInputError, match="was assigned, but not stored"), storage.begin() as uow:
+        uow.runtime_config.put("peers", ["a"]).value += ["b"]
+
+
+@pytest.mark.parametrize("origin", ["send", "store", "claim"])
+def test_assignment_to_a_sent_or_claimed_message_is_not_lost(storage, origin):
+    storage.messages.send(message(1))
+    with pytest.raises(InvalidInputError, match="a stored one cannot change"), storage.begin() as uow:
+        edited = uow.messages.claim("b")[0].message if origin == "claim" else getattr(uow.messages, origin)(message(2))
+        edited.content = b"other"
+
+
+def test_update_of_a_node_refuses_to_lose_the_edit_of_its_state(storage):
+    stored = storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
+    storage.node_states.put(stored.id, {"load": 1})
+    stored = storage.nodes.get(stored.id, load=[Node.state])
+    stored.state.state = {"load": 9}
+    with pytest.raises(InvalidInputError, match=r"NodeState\.state was assigned"):
+        storage.nodes.update(stored)
+
+
+def test_change_in_place_of_a_failed_savepoint_is_not_stored(storage):
+    storage.node_states.put("key", {"load": 1})
+    with storage.begin() as uow:
+        entry = uow.node_states.get("key")
+        with undone(uow):
+            entry.state["load"] -= 500
+            uow.node_states.update(entry)
+        with pytest.raises(InvalidInputError, match="a failed savepoint could not undo"):
+            uow.node_states.update(entry)
+    assert storage.node_states.get("key").state == {"load": 1}
 
 
 def test_edit_that_a_conditional_put_has_rejected_is_not_reported(storage, events):

@@ -95,13 +95,15 @@ class AsyncArrayWriter(Generic[M]):
             return None
         rows = [found.get(number) or (vars(entity)["id"],) for number, entity in enumerate(entities)]
         self._fill(entities, [written.get(row[0], row) for row in rows], found)
-        if not self._has_session():
-            return entities
+        return self._join_session(entities, found) if self._has_session() else entities
+
+    def _join_session(self, entities: list[M], found: Container[int]) -> list[M]:
         # A rollback makes the caller's objects new again, whereas those of existing rows must stay in the session.
         joining = [copy(entity) if number in found else entity for number, entity in enumerate(entities)]
-        stored = session_of(self._transaction).join_loaded(model, joining, is_refresh=True)
-        copies = (entity for entity, own in zip(entities, stored, strict=True) if own is not entity)
-        self._transaction.scopes.followed.update(map(instance_state, copies))
+        stored = session_of(self._transaction).join_loaded(self._model, joining, is_refresh=True)
+        for entity, own in zip(entities, stored, strict=True):
+            if own is not entity:
+                self._transaction.scopes.follow(instance_state(entity))
         return stored
 
     async def _write(self, statements: list[Bound]) -> dict[str, Row]:
