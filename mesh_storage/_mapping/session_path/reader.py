@@ -77,7 +77,8 @@ class Reader(Generic[M]):
             attribute == sa.bindparam(internal("key", number), type_=attribute.type)
             for number, attribute in enumerate(model.key_attributes)
         ]
-        return model.locked(model.entities.where(*conditions), self.for_update).options(*load_all_columns(model))
+        rows = model.locked(model.entities.where(*conditions), self.for_update).options(*load_all_columns(model))
+        return rows.execution_options(**model.forced_plan) if self.for_update else rows
 
     def _with_options(self, statement: Any) -> Any:
         return statement.options(*load_all_columns(self.model), *map(load_whole, self.load))

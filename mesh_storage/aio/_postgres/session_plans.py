@@ -39,13 +39,12 @@ class AsyncPlanningContext(CopyingContext):
             call_back(connection.command(b"; ".join(self._restore)))
 
     def _find_flushed_table(self) -> str | None:
-        """Return the library table of a write that may check foreign keys. Other updates only look up their row."""
+        """Return the library table of a write that needs the settings, for example to check foreign keys."""
         compiled: Any = self.compiled
         table = compiled.statement.table if self.is_crud else None
         if table is None or table.name not in TABLES:
             return None
-        if self.isupdate and not any(
-            (column.foreign_keys or column.primary_key) and column.key in compiled.column_keys for column in table.c
-        ):
-            return None
-        return str(table.name)
+        # The settings cost two round trips. Only meshes are so narrow that a lookup may scan a thousand of them.
+        assigned = (column for column in table.c if column.key in compiled.column_keys) if self.isupdate else None
+        is_lookup = assigned is not None and not any(column.foreign_keys or column.primary_key for column in assigned)
+        return None if is_lookup and table.name != "mesh" else str(table.name)
