@@ -66,7 +66,8 @@ CPU_LIMITS = {
     ("add", "direct"): CpuLimit(0.6, SESSION),
     ("put", "direct"): CpuLimit(2, CPU_RELEASE),
     ("get", "direct"): CpuLimit(1.1, CPU_RELEASE),
-    ("page of 100", "direct"): CpuLimit(1.1, CPU_RELEASE),
+    # Creating and collecting an instance state takes over 1 µs for each object. The release created them lazily.
+    ("page of 100", "direct"): CpuLimit(1.55, CPU_RELEASE),
     **{
         (name, form): CpuLimit(1.03, CPU_RELEASE)
         for name in ("heartbeat", "state.put", "send, claim and ack")

@@ -68,8 +68,8 @@ class OutdatedObjects:
             for mapper in state.mapper.base_mapper.self_and_descendants
             if state.identity and mapper is not state.mapper and mapper.polymorphic_on is None and not mapper.concrete
         }
-        others = (entity for entity in map(self._session.identity_map.get, keys) if entity is not None)
-        self.renew_columns({*map(instance_state, others)} - {*map(instance_state, written)} if keys else set())
+        if others := [entity for entity in map(self._session.identity_map.get, keys) if entity is not None]:
+            self.renew_columns({*map(instance_state, others)} - {*map(instance_state, written)})
 
     def note_read(self, states: Collection[_State]) -> None:
         self.columns.difference_update(states)

@@ -17,6 +17,11 @@ def _describe(command: str, table: str) -> Statement:
     return Statement(f"{command} {table}", plan=Plan.FORCED)
 
 
+@cache
+def _list_keys(table: Any) -> set[str]:
+    return {column.key for column in table.c if column.foreign_keys or column.primary_key}
+
+
 class AsyncPlanningContext(CopyingContext):
     """The execution of one statement. After an error, the rollback restores the settings."""
 
@@ -45,6 +50,5 @@ class AsyncPlanningContext(CopyingContext):
         if table is None or table.name not in TABLES:
             return None
         # The settings cost two round trips. Only meshes are so narrow that a lookup may scan a thousand of them.
-        assigned = (column for column in table.c if column.key in compiled.column_keys) if self.isupdate else None
-        is_lookup = assigned is not None and not any(column.foreign_keys or column.primary_key for column in assigned)
+        is_lookup = self.isupdate and _list_keys(table).isdisjoint(compiled.column_keys)
         return None if is_lookup and table.name != "mesh" else str(table.name)
