@@ -21,7 +21,7 @@ from sqlalchemy.sql.expression import Grouping
 
 from mesh_storage._adapters.sqlalchemy import cache_key
 from mesh_storage._mapping import pagination
-from mesh_storage._mapping.column_codecs import stored_type
+from mesh_storage._mapping.column_codecs import internal, stored_type
 from mesh_storage._mapping.criteria_cache import (
     SORT_MODIFIERS,
     Bound,
@@ -32,7 +32,6 @@ from mesh_storage._mapping.criteria_cache import (
     with_arrays,
 )
 from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo
-from mesh_storage._mapping.sql_aliases import internal
 from mesh_storage._postgres.statement import IDENTITIES, Plan, Row
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name

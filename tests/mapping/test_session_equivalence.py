@@ -19,8 +19,8 @@ from sqlalchemy import event, orm
 from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.ext.mutable import MutableDict
 
+from mesh_storage._mapping import column_codecs
 from mesh_storage._mapping.column_codecs import stored_type
-from mesh_storage._mapping.fast_path import allowlist_types
 from mesh_storage.models import Base
 from tests.mapping.test_columns import KINDS
 from tests.support.both_apis import opener
@@ -350,4 +350,4 @@ def test_repository_matches_plain_session_for_each_column_type(storage, type_nam
 
 def test_every_allowlisted_column_type_has_hypothesis_strategy():
     kinds = [kind for each in (TYPES | KINDS).values() for kind in (each[0], stored_type(each[0]))]
-    assert [allowed for allowed in allowlist_types._TYPES if not any(isinstance(each, allowed) for each in kinds)] == []
+    assert [allowed for allowed in column_codecs._TYPES if not any(isinstance(each, allowed) for each in kinds)] == []

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.dialects import postgresql as pg
 
-from mesh_storage._mapping.fast_path import allowlist_types
+from mesh_storage._mapping import column_codecs
 from tests.mapping import test_session_equivalence
 from tests.mapping.test_columns import KINDS, Colour
 from tests.mapping.test_session_equivalence import TABLE_NAMES, BySession
@@ -157,5 +157,5 @@ def test_option_matches_plain_session(storage, kind, options, values, use, reque
 
 
 def test_fast_path_allows_only_tested_options():
-    assert {name for _, choices, _ in FAMILIES for options in choices for name in options} >= allowlist_types._OPTIONS
-    assert not allowlist_types.has_fast_type(sa.Uuid(native_uuid=False))
+    assert {name for _, choices, _ in FAMILIES for options in choices for name in options} >= column_codecs._OPTIONS
+    assert not column_codecs.has_fast_type(sa.Uuid(native_uuid=False))

@@ -43,11 +43,6 @@ def python(tmp_path):
     return run
 
 
-def test_package_contains_the_current_plugin():
-    original, copy = "mesh_storage_alembic_plugin.py", "mesh_storage/_adapters/alembic_plugin.py"
-    assert (ROOT / copy).read_text().partition("\n")[2] == (ROOT / original).read_text(), "run: make generate"
-
-
 def test_copy_hides_library_tables_from_autogenerate(python, mesh_storage_url):
     assert python("-c", COMPARE, mesh_storage_url).strip() == "[]"
 

@@ -17,10 +17,10 @@ from sqlalchemy.sql.expression import Grouping
 from mesh_storage._features.nodes.filters import NodeFilters
 from mesh_storage._features.nodes.selectors import Requirement, parse_selector
 from mesh_storage._mapping import pagination, validation
+from mesh_storage._mapping.column_codecs import internal
 from mesh_storage._mapping.criteria_cache import Bound, Rows
 from mesh_storage._mapping.keyset import LIMIT, KeysetPosition, Listing
 from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
-from mesh_storage._mapping.sql_aliases import internal
 from mesh_storage._postgres.index_access import seek_expression
 from mesh_storage._postgres.statement import IDENTITIES, Plan
 from mesh_storage._postgres.types.timestamps import MAX_TIME, MIN_TIME

@@ -12,11 +12,10 @@ from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import ExecutableOption, expects_join
 from mesh_storage._mapping import validation
-from mesh_storage._mapping.column_codecs import NUMBER, numbered_rows
+from mesh_storage._mapping.column_codecs import NUMBER, internal, numbered_rows
 from mesh_storage._mapping.criteria_cache import Bound, Query, cached
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.related_objects import list_loadable
-from mesh_storage._mapping.sql_aliases import internal
 from mesh_storage._postgres.index_access import look_up, seek_expression
 from mesh_storage._postgres.statement import Plan, Row
 from mesh_storage.errors import InvalidInputError
@@ -92,9 +91,8 @@ class Related:
         for number, entity in enumerate(entities):
             members = list(by_number[number].values())
             if relationship.key not in vars(entity):
-                set_committed_value(
-                    entity, relationship.key, members if relationship.uselist else next(iter(members), None)
-                )
+                value = members if relationship.uselist else next(iter(members), None)
+                set_committed_value(entity, relationship.key, value)
 
     def _query(self, *, is_distributed: bool) -> Query:
         model = self._model

@@ -16,10 +16,9 @@ import sqlalchemy as sa
 from sqlalchemy.sql import operators
 
 from mesh_storage._adapters.sqlalchemy import dialect
-from mesh_storage._mapping.column_codecs import stored_type
+from mesh_storage._mapping.column_codecs import internal, stored_type
 from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.sql_aliases import internal
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.index_access import look_up
 from mesh_storage._postgres.statement import IDENTITIES, Plan, Row

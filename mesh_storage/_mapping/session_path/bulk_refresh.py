@@ -11,7 +11,7 @@ from sqlalchemy.orm import InstanceState, Mapper, Session, undefer
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import events_of, is_query_expression
-from mesh_storage._mapping.fast_path.allowlist_extensions import ignores_model
+from mesh_storage._mapping.listeners import ignores_model
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage.models.hidden_attributes import hide_again, list_hidden
 

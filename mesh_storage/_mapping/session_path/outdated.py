@@ -23,14 +23,15 @@ from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import (
     Loaded,
     find_orphans,
+    is_contradicted,
     list_cascade,
+    list_joined,
     list_loaded,
     list_members,
     list_related,
 )
 from mesh_storage._mapping.session_path.bulk_refresh import list_current_columns, reload_columns
-from mesh_storage._mapping.session_path.reading import fetch_unique, list_entities, load_whole, sort_collections
-from mesh_storage._mapping.stale_relationships import is_contradicted, list_joined
+from mesh_storage._mapping.session_path.reader import fetch_unique, list_entities, load_whole, sort_collections
 from mesh_storage._mapping.write_values import preparer_of
 
 _State = InstanceState[Any]

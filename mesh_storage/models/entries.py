@@ -1,19 +1,41 @@
-"""Refuse a commit that would lose an assignment to a runtime entry, which is not in the Session."""
+"""Construct runtime entries, which stay outside the Session, and refuse a commit that would lose their edits."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import originals_of
+from mesh_storage._adapters.sqlalchemy import INIT_LISTENERS, get_listeners, originals_of
 from mesh_storage._util.open_unit import EDITING
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import READER
-from mesh_storage.models.inspection import key_names
+from mesh_storage.models.inspection import attribute_names, key_names
 from mesh_storage.models.runtime import LogEntry, Message
+
+
+def quick_constructor(model: Any) -> Callable[..., None]:
+    """Return an `__init__` that creates no instance state, unless the application has added a listener.
+
+    With SQLAlchemy's constructor, storing 1,000 new messages uses 3.5 times as much CPU.
+    """
+    instrumented = model.__init__
+    manager = model.__mapper__.class_manager
+    are_columns = frozenset(attribute_names(model)).issuperset
+    listeners = [get_listeners(manager, "init")[1], *(get_listeners(manager[name], "set")[1] for name in manager)]
+    built_in = [collection.copy() for collection in listeners]  # type: ignore[attr-defined]
+
+    def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
+        if type(self) is model and are_columns(values) and listeners == built_in and not INIT_LISTENERS:
+            self._is_new = True
+            self.__dict__ = values
+        else:
+            instrumented(self, **values)
+
+    __init__.__qualname__ = f"{model.__qualname__}.__init__"
+    return __init__
 
 
 def note_assignment(state: InstanceState[Any], *_: object) -> None:
