@@ -1,8 +1,6 @@
 """A command reads its settings once, and says if they name no database."""
 
 import os
-from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
@@ -28,11 +26,11 @@ def test_command_reads_an_env_pipe_only_once(call, mesh_storage_url, tmp_path, c
     os.write(writing, f"MESH_STORAGE_URL={mesh_storage_url}\n".encode())
     os.close(writing)
     (tmp_path / ".env").symlink_to(f"/dev/fd/{reading}")
-    with patch.object(Path, "read_bytes", autospec=True, side_effect=Path.read_bytes) as read_bytes:
-        status, _, error = call(*command.split())
+    status, _, error = call(*command.split())
     os.close(reading)
+    # A second read would find the pipe empty, so the command would report that no URL is set.
     assert (status, error) == (Exit.OK, "")
-    assert [read.args[0].name for read in read_bytes.call_args_list].count(".env") == 1
+    assert not any(path.is_dir() for path in tmp_path.iterdir())
 
 
 def test_backup_health_and_maintain_say_that_no_url_is_set(call, monkeypatch):

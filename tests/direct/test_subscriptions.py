@@ -84,8 +84,8 @@ def test_subscription_waits_through_an_outage_of_several_polls(open_storage, mes
             return pauses[-1]
 
     for api in ("aio", "sync"):
-        monkeypatch.setattr(f"mesh_storage.{api}._direct.subscription._WAIT_S", 0.2)
-        monkeypatch.setattr(f"mesh_storage.{api}._direct.subscription.Backoff", RecordingBackoff)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.proxy._WAIT_S", 0.2)
+        monkeypatch.setattr(f"mesh_storage.{api}._direct.proxy.Backoff", RecordingBackoff)
     with relayed(mesh_storage_url, tmp_path) as relay, open_storage(relay.url) as storage:
         storage.messages.send(message(1))
         relay.stop()

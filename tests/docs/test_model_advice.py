@@ -137,6 +137,7 @@ def test_value_of_a_trigger_needs_fetched_value(storage, define, raw, is_fetched
     samples = storage.repository(model)
     sample = samples.add(model(size=1))
     assert (sample.twice == 2) == is_fetched
+    sample = samples.get(sample.id)
     sample.size = 2
     assert (samples.update(sample).twice == 4) == is_fetched
 

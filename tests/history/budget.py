@@ -58,7 +58,7 @@ def _find_growth(case, table, small, large, row_count):
         yield max(after, key=lambda name: after[name].rows)
     for name, read in after.items():
         earlier = small.get(name, Reads())
-        has_switched = not earlier.blocks or (read.rows and not earlier.rows)
+        has_switched = not earlier.blocks or (read.rows and read.rows >= 2 * earlier.rows)
         # A larger index may have one more level, and an insert may split a page.
         if name not in case.passed_over and read.blocks > 2 * (blocks if has_switched else earlier.blocks) + 8:
             yield name
