@@ -1,7 +1,6 @@
 """Decorators with which a repository method declares how a direct call may run it.
 
-A method without a decorator runs between BEGIN and COMMIT and is never repeated after an unknown outcome, which is
-always correct.
+A method without a decorator runs between BEGIN and COMMIT, which is always correct.
 """
 
 from __future__ import annotations
@@ -46,20 +45,15 @@ def autocommits(method: Method) -> Method:
 
     On a path that needs several writes, the method must call `require_transaction` before the first one.
     """
-    return autocommits_if(_always)(method)
+    return autocommits_if(lambda _args, _kwargs: True)(method)
 
 
 def autocommits_if(condition: Condition) -> Callable[[Method], Method]:
-    return _declare("autocommits", condition)
+    def decorate(method: Method) -> Method:
+        vars(method)["autocommits"] = condition
+        return method
 
-
-def idempotent(method: Method) -> Method:
-    """Mark a write that may be repeated if it is unknown whether the first attempt has committed."""
-    return idempotent_if(_always)(method)
-
-
-def idempotent_if(condition: Condition) -> Callable[[Method], Method]:
-    return _declare("idempotent", condition)
+    return decorate
 
 
 def call_mode(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallMode:
@@ -83,23 +77,9 @@ def call_mode(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
     return CallMode.TRANSACTION
 
 
-def is_idempotent(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    declared = vars(method)
-    return "only_reads" in declared or ("idempotent" in declared and declared["idempotent"](args, kwargs))
-
-
 def has_no_key(_args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Test a `send`. With an ordering key, it checks the key of the delivery that it has written."""
     return kwargs.get("key") is None
-
-
-def has_result(_args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Test an `ack`. Without a result, it leaves no record by which a repetition could be recognized."""
-    return kwargs.get("result") is not None
-
-
-def is_unconditional(_args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    return kwargs.get("if_version") is None
 
 
 def settles_one(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
@@ -108,15 +88,3 @@ def settles_one(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     if isinstance(deliveries, (list, tuple)):
         return len(deliveries) == 1  # pyright: ignore[reportUnknownArgumentType]
     return isinstance(deliveries, str) or hasattr(deliveries, "receipt")
-
-
-def _always(_args: Sequence[Any], _kwargs: Mapping[str, Any]) -> bool:
-    return True
-
-
-def _declare(name: str, condition: Condition) -> Callable[[Method], Method]:
-    def decorate(method: Method) -> Method:
-        vars(method)[name] = condition
-        return method
-
-    return decorate

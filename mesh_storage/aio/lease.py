@@ -52,6 +52,8 @@ class AsyncLease:
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
         self._term: LeaseTerm | None = None
         self._renewal: AsyncPeriodicTask | None = None
+        self._failed_token: int | None = None
+        """The token of the last failed acquisition, whose commit may have succeeded."""
 
     @property
     def held(self) -> bool:
@@ -149,9 +151,12 @@ class AsyncLease:
             # Read first, because even an upsert that changes nothing locks the row and uses a transaction ID.
             async with self._unit_of_work(timeout, read_only=True) as uow:
                 present = await uow.state.find(self._name)
-            if present is not None:
+            if present is not None and present.version != self._failed_token:
                 return present
             try:
+                if present is not None:
+                    async with self._unit_of_work(timeout, autocommit=True) as uow:
+                        await uow.state.delete(self._name, if_version=self._failed_token)
                 await self._acquire(timeout)
             except ConflictError as error:  # Another process has acquired the lease first.
                 unreadable = 0 if error.actual else unreadable + 1
@@ -185,6 +190,7 @@ class AsyncLease:
             # The commit may or may not have succeeded, so try to release the lease. This cannot release another
             # holder's lease, because every holder has a different fencing token.
             if token is not None and self._renewal is None:
+                self._failed_token = token
                 if self._term is not None:
                     self._term.end()
                 await uninterrupted(self, self._release, token)

@@ -123,8 +123,8 @@ class AsyncStorageView:
             replica: Whether to read from a replica. A view with `replica=True` rejects writes.
             max_lag: The maximum replication lag of a replica read.
             lease: A lease that must be held when a write commits. Reads do not check the lease.
-            within: How long to keep retrying a call, for example through a failover. A write whose outcome is unknown
-                is repeated only if it is idempotent.
+            within: How long to keep retrying a call, for example through a failover. As with `run`, a write is stored
+                once, even if the reply to its commit is lost.
 
         Raises:
             InvalidInputError: An option is invalid.

@@ -43,6 +43,7 @@ ORIGINAL_COLUMNS = {
         "last_term",
         "mesh_consensus_entries": "group_name index term entry created_at data",
         "mesh_outcomes": "message_id receiver state token settled_at result",
+        "mesh_commits": "expires_at id stored complete_since",
         "mesh_changes": "xid number aggregate key changed_at",
         "mesh_changes_epoch": "id epoch compacted",
         "mesh_revision": "version_num",

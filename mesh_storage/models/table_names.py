@@ -9,6 +9,8 @@ GO_TABLES = (
     *("mesh_consensus_log", "mesh_routing_table", "mesh_runtime_config"),
 )
 """The tables that the legacy Go service also has."""
+COMMITS = "mesh_commits"
+"""The tokens of recent commits."""
 SINCE: Mapping[str, str] = {
     **dict.fromkeys(GO_TABLES, "0001"),
     **{aggregate.table_name: aggregate.since for aggregate in AGGREGATES},
@@ -20,6 +22,7 @@ SINCE: Mapping[str, str] = {
     "mesh_consensus_state": "0019",
     "mesh_consensus_entries": "0019",
     "mesh_outcomes": "0027",
+    COMMITS: "0040",
 }
 """Maps each library data table to the revision that creates it. Application tables on `Base` are not included."""
 LOG = "mesh_changes"

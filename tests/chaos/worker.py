@@ -215,9 +215,8 @@ class Worker:
         async def work(uow: Any) -> None:
             entry = await uow.state.find(key)
             tokens = entry.value.decode().split() if entry else []
-            if token not in tokens:  # An earlier attempt with an unknown outcome may have committed.
-                await uow.state.put(key, " ".join([*tokens, token]).encode())
-                await self._store(uow, token, "a")
+            await uow.state.put(key, " ".join([*tokens, token]).encode())
+            await self._store(uow, token, "a")
 
         async with self._told(token, 2):
             with self._limit("run(within)", within):

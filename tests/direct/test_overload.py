@@ -166,14 +166,12 @@ def test_within_stops_retrying_while_too_many_calls_are_unfinished(mesh_storage_
 
 
 @without_pooler
-def test_within_repeats_an_unknown_outcome_only_for_an_idempotent_write(open_storage, mesh_storage_url, raw):
-    body = "IF nextval('calls') <> 2 THEN PERFORM pg_terminate_backend(pg_backend_pid()); END IF; RETURN NEW;"
+def test_within_retries_a_write_whose_session_ends_before_the_commit(open_storage, mesh_storage_url, raw):
+    body = "IF nextval('calls') % 2 = 1 THEN PERFORM pg_terminate_backend(pg_backend_pid()); END IF; RETURN NEW;"
     with trigger(raw, body, ON_PUT), open_storage(mesh_storage_url) as storage:
         state = storage.with_options(within=60).state
-        assert state.put("a", b"").key == "a"
-        with pytest.raises(UnavailableError) as raised:
-            state.put("b", b"", if_version=0)
-        assert (raised.value.committed, raw.execute("SELECT last_value FROM calls").fetchone()) == ("unknown", (3,))
+        assert [state.put("a", b"").key, state.put("b", b"", if_version=0).key] == ["a", "b"]
+        assert raw.execute("SELECT last_value FROM calls").fetchone() == (4,)
 
 
 @pytest.mark.timing

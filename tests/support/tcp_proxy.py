@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import select
 import socket
 import threading
+from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -79,8 +82,11 @@ class Relay:
                     return
                 server = self._connect()
                 self._open += [client, server]
-                for one, other in ((client, server), (server, client)):
-                    self._run(self._copy, one, other)
+                self._forward(client, server)
+
+    def _forward(self, client: socket.socket, server: socket.socket) -> None:
+        for one, other in ((client, server), (server, client)):
+            self._run(self._copy, one, other)
 
     def _run(self, work: Callable[..., None], *sockets: socket.socket) -> None:
         self._threads.append(threading.Thread(target=work, args=sockets))
@@ -103,12 +109,71 @@ class Relay:
             other.shutdown(socket.SHUT_RDWR)
 
 
+class CommitRelay(Relay):
+    """Disconnects a client at its COMMIT. Each fault in `faults` applies to one COMMIT, in order.
+
+    With "reply", the server commits. With "commit", it gets nothing. With "late", it gets the COMMIT after `release`.
+    """
+
+    def __init__(self, url: str, directory: Path) -> None:
+        super().__init__(url, directory)
+        self.faults = deque[str | None]()
+        self.count = 0
+        self.meanwhile: Callable[[], object] = lambda: None
+        """A function that runs before the client notices the fault."""
+        self.release = threading.Event()
+        self.late_replies: list[bytes] = []
+
+    def point_at(self, url: str) -> None:
+        self._server = {name: str(value) for name, value in conninfo_to_dict(url).items()}
+
+    def stop(self) -> None:
+        self.release.set()
+        super().stop()
+
+    def _accept(self, listener: socket.socket) -> None:
+        while listener not in self._stopped:  # The server may refuse a connection during a failover.
+            super()._accept(listener)
+
+    def _forward(self, client: socket.socket, server: socket.socket) -> None:
+        self._run(self._copy_both, client, server)
+
+    def _copy_both(self, client: socket.socket, server: socket.socket) -> None:
+        with suppress(OSError), client, server:
+            while True:
+                source, *_ = select.select([client, server], [], [])[0]
+                if not (data := source.recv(65536)):
+                    return
+                if source is client and re.search(rb"\bCOMMIT\b", data) and (fault := self._take_fault()):
+                    self._apply(fault, data, client, server)
+                    return
+                (server if source is client else client).sendall(data)
+
+    def _take_fault(self) -> str | None:
+        with suppress(IndexError):
+            return self.faults.popleft()
+
+    def _apply(self, fault: str, commit: bytes, client: socket.socket, server: socket.socket) -> None:
+        self.count += 1
+        if fault == "reply":
+            server.sendall(commit)
+            server.recv(65536)
+        elif fault == "commit":
+            server.shutdown(socket.SHUT_RDWR)
+        self.meanwhile()
+        client.shutdown(socket.SHUT_RDWR)
+        if fault == "late":
+            self.release.wait()
+            server.sendall(commit)
+            self.late_replies.append(server.recv(65536))
+
+
 @contextmanager
-def relayed(url: str, directory: Path) -> Generator[Relay]:
+def relayed(url: str, directory: Path, kind: type[Relay] = Relay) -> Generator[Relay]:
     """Yield a running proxy to the database at `url`."""
     if not IS_POSIX:
         pytest.skip("needs Linux or macOS: Unix-domain sockets")
-    relay = Relay(url, directory)
+    relay = kind(url, directory)
     relay.start()
     try:
         yield relay

@@ -34,6 +34,10 @@ class Server:
     """The default isolation level that the schema check found, if it is 'repeatable read' or 'serializable'."""
     hides_xmin: bool = False
     """Whether the schema check found that the role cannot read the system column `xmin` of the change log."""
+    namespace: str = ""
+    """The quoted name of the schema in which the schema check found the library's tables."""
+    clock_offset: float = 0.0
+    """The seconds by which the schema check found the server's clock to be ahead of this machine's."""
 
     def as_distributed(self) -> Server:
         """Return this server with the session parameters that Citus needs."""

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from mesh_storage._citus.call_routing import SHARDED_REPOSITORIES, find_worker
-from mesh_storage._features.call_modes import CallMode, is_idempotent
+from mesh_storage._features.call_modes import CallMode
 from mesh_storage._postgres.connect.client_timeouts import check_open
 from mesh_storage._postgres.replication.routing import ReplicaRequirements
 from mesh_storage._postgres.transaction.error_mapping import with_outcome
@@ -66,8 +66,8 @@ class AsyncCallExecutor:
         self.within = None if options.within is None else check_seconds("within", options.within, YEAR_S)
         if options.lease is not None and not hasattr(options.lease, "fence"):
             raise InvalidInputError(f"lease must be a lease, not {type(options.lease).__name__}", field="lease")
-        # A lease is checked by the COMMIT. An autocommit write that has timed out could run after its own retry.
-        autocommit = options.lease is None and (self.within is None or seconds is None)
+        # The COMMIT checks a lease. With `within`, the result must have arrived before a commit whose reply is lost.
+        autocommit = options.lease is None and self.within is None
         self._options = base._replace(autocommit=autocommit)
         self._by_mode = {
             CallMode.READ: base._replace(read_only=True),
@@ -76,7 +76,7 @@ class AsyncCallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901 - function calls would slow down this hot path
+    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901, PLR0912 - function calls would slow down this hot path
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
@@ -100,6 +100,8 @@ class AsyncCallExecutor:
                     options = TransactionOptions(
                         durability=options.durability, timeout=retry.timeout(), autocommit=options.autocommit
                     )
+                    if batcher is not None:
+                        call.retry = retry
                 try:
                     if batcher is None:
                         context = self._context(storage, mode or call.mode, retry)
@@ -132,11 +134,9 @@ class AsyncCallExecutor:
             return False
         if self.within is None or self.shared.in_flight.is_closing:
             return error.retryable and error.committed == "no"
-        if error.committed == "locally" or not (error.retryable or isinstance(error, StorageTimeoutError)):
-            return False
-        return error.committed == "no" or is_idempotent(
-            getattr(call.repository.kind, call.method), call.args, call.kwargs
-        )
+        # After a timeout in a batch that was sent, the next attempt only waits for that batch.
+        is_in_batch = isinstance(call, AsyncCall) and (call.state == "sent" or call.outcome is not None)
+        return (error.committed == "no" or is_in_batch) and (error.retryable or isinstance(error, StorageTimeoutError))
 
     async def _attempt_with_telemetry(
         self, batcher: AsyncBatcher, call: AsyncCall, options: TransactionOptions, retry: Retry | None
@@ -167,6 +167,7 @@ class AsyncCallExecutor:
         if call.deadline is not None:
             options = options._replace(timeout=max(0.001, round(call.deadline - now(), 3)))
         context = AsyncUnitOfWorkContext(None, pool, options)  # The frame of `run` keeps the storage alive.
+        context.retry = call.retry
         if pool.observer is not None:
             context.is_observed = False  # `_attempt_with_telemetry` has already started the call's spans.
             pool.observer.count_batch(call.operation.name, 1)

@@ -58,6 +58,8 @@ class AsyncLender(Protocol[TransactionT]):
 
     async def release(self, transaction: TransactionT) -> None: ...
 
+    def note_loss(self) -> None: ...
+
 
 class _NoConnection:
     """Looks like an idle connection, and stands in for one until a lazy transaction's first statement."""

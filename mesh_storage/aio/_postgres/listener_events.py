@@ -120,7 +120,7 @@ class AsyncListenerEvents:
         wrapper: Connection | None = getattr(self, "sqlalchemy", None)
         if wrapper is not None and not wrapper.closed:
             wrapper.invalidate()
-            if not wrapper.in_transaction():
+            if wrapper.get_transaction() is None:
                 wrapper.close()  # Otherwise it would reconnect if other code still uses it.
 
     def _emit_checkout(self, begin: bytes) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage._features.call_modes import autocommits, idempotent, reads
+from mesh_storage._features.call_modes import autocommits, reads
 from mesh_storage._features.kv.prefix_range import key_range
 from mesh_storage._features.kv.sql import ROUTING_TABLE
 from mesh_storage._mapping import validation
@@ -54,13 +54,11 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     _uses_database_collation = True  # The cursors of earlier releases refer to that order.
 
     @autocommits
-    @idempotent
     async def put(self, destination: str, route: JSON) -> RoutingEntry:
         """Store the route to a destination (1 to 255 characters), replacing any existing route."""
         return await self._put(destination, route)
 
     @autocommits
-    @idempotent
     async def put_many(self, routes: Mapping[str, JSON]) -> list[RoutingEntry]:
         """Store the routes to many destinations in one statement."""
         return await self._put_many_by(self._statements.put_many, routes)
@@ -70,7 +68,6 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
         """Return a dict of the routes whose destination starts with `prefix`, in destination order."""
         return values_by_key(await self._transaction.fetch_all(_ALL)) if prefix == "" else await self._all(prefix)
 
-    @idempotent
     async def replace_all(self, routes: Mapping[str, JSON], *, prefix: str = "") -> None:
         """Atomically replace the routes whose destination starts with `prefix`, or by default the whole table.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage._features.call_modes import autocommits, idempotent, idempotent_if, is_unconditional, locks
+from mesh_storage._features.call_modes import autocommits, locks
 from mesh_storage._features.kv.sql import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Statement
@@ -38,7 +38,6 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
     _statements = STATE
 
     @autocommits
-    @idempotent_if(is_unconditional)
     async def put(
         self, key: str, value: bytes, *, if_version: int | None = None, ttl: Duration | None = None
     ) -> StateEntry:
@@ -58,7 +57,6 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
         return await self._put_if(key, value, if_version, ttl)
 
     @autocommits
-    @idempotent
     async def put_many(self, entries: Mapping[str, bytes], *, ttl: Duration | None = None) -> list[StateEntry]:
         """Store many values in one statement. They expire `ttl` from now, or never if `ttl` is None."""
         return await self._put_many_until(entries, ttl)

@@ -14,6 +14,8 @@ DELIVERY_HINT = "0035"
 """The revision that has the current definition of the function that wakes the long polls of all tenants."""
 ATOMIC_COMMIT = ("0038", "commit")
 """The revision and the part that define the function which requests a two-phase commit."""
+FORGET_COMMITS = ("0040", "forget")
+"""The revision and the part that delete all commit tokens, and make the outcome of earlier commits uncertain."""
 _CHANGED_BY = {WORKER_FUNCTIONS: [("0038", "functions"), ATOMIC_COMMIT], SHARD_GUARD: [("0038", "guard")]}
 _FUNCTION = re.compile(r"CREATE OR REPLACE FUNCTION (\w+)")
 _FIRST_WATCHED = ("mesh", "nodes", "routes", "mesh_state", "mesh_runtime_config", "mesh_routing_table")
