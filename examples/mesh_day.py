@@ -174,7 +174,7 @@ def exchange_messages(storage: MeshStorage, network: Network, nodes: dict[str, N
 
 
 def send(batch: list[Message], uow: UnitOfWork) -> None:
-    """Send messages. Sending is idempotent per message id, so `run` can safely retry after a lost connection."""
+    """Send messages. `run` stores them once, even if it retries after a lost connection."""
     uow.messages.send_many(batch)
 
 

@@ -8,17 +8,18 @@ import inspect
 import itertools
 import time
 from collections.abc import AsyncGenerator, Callable, Collection
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from benchmarks.cost.targets import CPU_LIMITS, SESSION
+from benchmarks.cost.targets import CPU_LIMITS, CPU_RELEASE, SESSION, UNPROTECTED
 from benchmarks.harness.releases import start_process
 from mesh_storage import MeshStorage, Message, Node
 from mesh_storage.aio import AsyncMeshStorage
@@ -47,6 +48,12 @@ async def _enter(context: Any) -> AsyncGenerator[Any]:
 async def _run_in_block(begin: Callable[[], Any], work: Work) -> None:
     async with _enter(begin()) as block:
         await _finish(work(block))
+
+
+def _run_at_once(work: Work, uow: Any) -> None:
+    """Run a coroutine that never waits, because it uses the sync API."""
+    with suppress(StopIteration):
+        work(uow).send(None)
 
 
 def _build_nodes(count: int) -> list[Node]:
@@ -110,11 +117,19 @@ async def _time_requests(pipe: Connection, api: str) -> None:
             call = partial(work, storage) if form == "direct" else partial(_run_in_block, storage.begin, work)
             if form == SESSION and plain:
                 call = partial(_run_in_block, sessions.begin, plain)
-            gc.collect()
-            started = time.process_time()
-            for _ in range(repetitions):
-                await _finish(call())
-            pipe.send((time.process_time() - started) / repetitions * 1e6)
+            clock = time.process_time
+            with ExitStack() as stack:
+                if form in ("run", UNPROTECTED):
+                    call = partial(storage.run, work if is_async else partial(_run_at_once, work))
+                    clock = time.perf_counter
+                if form == UNPROTECTED:
+                    transaction = "aio._postgres.transaction.Async" if is_async else "sync._postgres.transaction."
+                    stack.enter_context(patch(f"mesh_storage.{transaction}Transaction._create_token", lambda *_: None))
+                gc.collect()
+                started = clock()
+                for _ in range(repetitions):
+                    await _finish(call())
+                pipe.send((clock() - started) / repetitions * 1e6)
         await _finish(engine.dispose())
         await _finish(storage.close())
 
@@ -140,7 +155,8 @@ def measure(api: str, calls: Collection[tuple[str, str]], release: Path) -> dict
         ours, theirs = pipes
         times = {}
         for name, form in calls:
-            baseline = (ours, name, SESSION) if CPU_LIMITS[name, form].baseline == SESSION else (theirs, name, form)
+            other = CPU_LIMITS[name, form].baseline
+            baseline = (theirs, name, form) if other == CPU_RELEASE else (ours, name, other)
             _warm_up, *rounds = ((_time_round(ours, name, form), _time_round(*baseline)) for _ in range(ROUNDS + 1))
             times[name, form] = min(own for own, _ in rounds), min(other for _, other in rounds)
     return times

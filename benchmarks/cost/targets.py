@@ -55,6 +55,8 @@ TARGETS = {
     "add 1,000 devices": Target(4, 3, None),
 }
 SESSION = "Session"
+UNPROTECTED = "run without a token"
+"""The server does most of the work for a commit token, so this comparison is of the elapsed time."""
 CPU_RELEASE = "0.10.5"
 """The last release that wrote objects without a Session."""
 CPU_LIMITS = {
@@ -62,6 +64,7 @@ CPU_LIMITS = {
     ("page of 100", "unit of work"): CpuLimit(0.5, SESSION),
     ("add", "unit of work"): CpuLimit(1.1, SESSION),
     ("get and update", "unit of work"): CpuLimit(1.1, SESSION),
+    ("get and update", "run"): CpuLimit(1.1, UNPROTECTED),
     ("add_many of 1,000", "unit of work"): CpuLimit(0.3, SESSION),
     ("add", "direct"): CpuLimit(0.6, SESSION),
     ("put", "direct"): CpuLimit(2, CPU_RELEASE),

@@ -80,8 +80,13 @@ class Relay:
                     client.close()
                     listener.close()
                     return
-                server = self._connect()
-                self._open += [client, server]
+                self._open.append(client)
+                try:
+                    server = self._connect()
+                except ConnectionRefusedError:  # The server is down.
+                    client.close()
+                    continue
+                self._open.append(server)
                 self._forward(client, server)
 
     def _forward(self, client: socket.socket, server: socket.socket) -> None:
@@ -130,10 +135,6 @@ class CommitRelay(Relay):
     def stop(self) -> None:
         self.release.set()
         super().stop()
-
-    def _accept(self, listener: socket.socket) -> None:
-        while listener not in self._stopped:  # The server may refuse a connection during a failover.
-            super()._accept(listener)
 
     def _forward(self, client: socket.socket, server: socket.socket) -> None:
         self._run(self._copy_both, client, server)
