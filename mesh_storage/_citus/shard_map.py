@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from mesh_storage._citus.text_hash import hash_text
+from mesh_storage._citus.partitions import hash_text
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.models.column_types import NAME_LENGTH
 

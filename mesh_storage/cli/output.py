@@ -1,9 +1,11 @@
-"""The exit codes of the command line, and safe printing to a terminal."""
+"""The exit codes of the command line, safe printing to a terminal, and its progress bar."""
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from enum import IntEnum
 from typing import Any, TextIO, TypeAlias
 
@@ -50,3 +52,25 @@ def show(text: str, *, error: bool = False) -> None:
 def discard_output(stream: TextIO) -> None:
     """Redirect a stream that has failed, so that Python does not report the failure again when it exits."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+
+
+@contextmanager
+def progress_bar(first_step: str) -> Generator[Callable[[str, int, int], None]]:
+    """Yield a function that takes a step's name, progress and total. The bar appears only if stderr is a terminal."""
+    if not sys.stderr.isatty():
+        yield lambda _step, _done, _total: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn
+
+    columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), MofNCompleteColumn()
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
+        task = bar.add_task(first_step, total=None)
+        current = first_step
+
+        def report(step: str, done: int, total: int) -> None:
+            nonlocal current
+            bar.update(task, description=step, completed=done, total=total, refresh=step != current)
+            current = step
+
+        yield report

@@ -1,9 +1,10 @@
-"""SQL statements for the key-value tables, including expiry and compare-and-set."""
+"""SQL statements for the key-value tables, including expiry, compare-and-set and prefixes without wildcards."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 
+from mesh_storage._mapping import validation
 from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, KeyValueStatements
 from mesh_storage._postgres.statement import Plan, Statement
@@ -15,6 +16,8 @@ _FOUND = f"key = :key AND {_LIVE}"
 _EXPECTED = f"{_FOUND} AND version = :expected_version"
 # Use `excluded.updated_at` as the current time, because Citus does not accept volatile functions in ON CONFLICT.
 _HAS_EXPIRED = "entry.expires_at <= excluded.updated_at"
+_LAST_CHARACTER = "\U0010ffff"
+_SURROGATES = range(0xD800, 0xE000)
 
 
 class VersionedEntries(KeyValueStatements[M]):
@@ -105,3 +108,18 @@ ROUTING_TABLE = VersionedEntries(RoutingEntry)
 def check_ttl(ttl: object) -> timedelta | None:
     """Validate a time to live, which must be positive and at most 100 years. None means no expiry."""
     return None if ttl is None else check_duration("ttl", ttl, CENTURY_S)
+
+
+def key_range(prefix: str) -> dict[str, str]:
+    """Return the `start` and `stop` statement parameters that bound the keys starting with `prefix`."""
+    validation.text("prefix", prefix, empty=True)
+    return {"start": prefix, "stop": _upper_bound(prefix)}
+
+
+def _upper_bound(prefix: str) -> str:
+    """Return the smallest string, in code point order, that is greater than every string starting with `prefix`."""
+    stem = prefix.rstrip(_LAST_CHARACTER)
+    if not stem:
+        return _LAST_CHARACTER * 256  # Keys have at most 255 characters, so this string sorts after every key.
+    following = ord(stem[-1]) + 1
+    return stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)

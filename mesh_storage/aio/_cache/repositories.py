@@ -9,7 +9,7 @@ from typing import Any, Generic, Self, cast
 from mesh_storage._features.cache.change_tracker import CachedRead
 from mesh_storage._features.cache.encoding import Encoding
 from mesh_storage._features.changefeed.types import WATCHABLE
-from mesh_storage._features.kv.prefix_range import key_range
+from mesh_storage._features.kv.sql import key_range
 from mesh_storage._features.nodes.filters import check_mesh_id
 from mesh_storage._features.nodes.route_directions import RouteDirection, check_direction
 from mesh_storage._mapping import validation

@@ -10,7 +10,7 @@ from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, 
 from mesh_storage._features.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
 from mesh_storage._features.changefeed.types import Batch, Watchable
 from mesh_storage._features.changefeed.visible_keys import VisibleKeys
-from mesh_storage._features.kv.prefix_range import key_range
+from mesh_storage._features.kv.sql import key_range
 from mesh_storage._postgres.spool import Spool
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction

@@ -9,7 +9,7 @@ from mesh_storage._features.kv.sql import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Statement
 from mesh_storage._util.durations import Duration
-from mesh_storage.aio.repositories._runtime.kv_expiring import AsyncExpiringRepository
+from mesh_storage.aio.repositories._runtime.kv_base import AsyncExpiringRepository
 from mesh_storage.models import StateEntry
 
 _IDLE = "idle_in_transaction_session_timeout"

@@ -14,8 +14,7 @@ from mesh_storage import MeshStorage, MeshStorageError, topology
 from mesh_storage._util import platforms
 from mesh_storage.cli.data.display import counted, warn
 from mesh_storage.cli.data.editing import mesh_named
-from mesh_storage.cli.output import Answer, Exit, discard_output
-from mesh_storage.cli.progress import progress_bar
+from mesh_storage.cli.output import Answer, Exit, discard_output, progress_bar
 from mesh_storage.topology.columns import SINGULAR, quoted
 from mesh_storage.topology.records import KINDS
 

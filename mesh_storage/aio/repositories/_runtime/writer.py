@@ -1,13 +1,18 @@
-"""The interface through which repositories write messages, deliveries and node states, on one server or on Citus."""
+"""The interface through which repositories write messages and node states, and its form for a single server."""
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any, Protocol, TypeVar
 
+from mesh_storage._citus.shard_map import IS_DISTRIBUTED
+from mesh_storage._features.messaging.sql import ack, claim, delete, enqueue, outcomes, settle, store
 from mesh_storage._features.messaging.sql.enqueue import NO_SUCH_KEY
 from mesh_storage._features.messaging.types import Delivery
-from mesh_storage._postgres.statement import Parameters, Row, Step
-from mesh_storage.errors import InvalidInputError
+from mesh_storage._features.nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
+from mesh_storage._postgres.statement import Parameters, Row, Statement, Step
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.errors import InvalidInputError, MeshStorageError
 
 T = TypeVar("T")
 Columns = dict[str, list[Any]]
@@ -84,3 +89,72 @@ def other_receivers_error() -> InvalidInputError:
         field="receivers",
         sqlstate=NO_SUCH_KEY,
     )
+
+
+class AsyncServerWriter(AsyncWriter):
+    """The writer for a single server. A process also uses it until it notices that `distribute` has run."""
+
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._transaction = transaction
+
+    async def put_states(self, columns: Columns) -> list[Row]:
+        return await self._transaction.fetch_all(NODE_STATES.put_many, columns)
+
+    async def merge_states(self, columns: Columns) -> list[Row]:
+        return await self._transaction.fetch_all(MERGE_MANY, columns)
+
+    async def store_many(self, columns: Columns) -> int:
+        return await self._count(store.STORE_MANY, store.arrays(columns))
+
+    async def send(self, values: Parameters, options: Parameters) -> Row | None:
+        to_others = options["receivers"] != [values["to_node"]]
+        statement = enqueue.send(keyed="key" in options, to_others=to_others)
+        try:
+            rows = await self._transaction.fetch_all(statement, {**values, **options})
+        except MeshStorageError as error:
+            if to_others and error.sqlstate == enqueue.NO_SUCH_KEY:
+                raise other_receivers_error() from error
+            raise
+        return rows[0] if rows else None
+
+    async def send_stored(self, values: Parameters, options: Parameters) -> Row | None:
+        return await self._transaction.fetch_one(enqueue.send_stored(keyed="key" in options), {**values, **options})
+
+    async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
+        order = [positions[message_id] for message_id in columns["id"]]
+        return await self._count(enqueue.SEND_MANY, {**store.arrays(columns), "position": order, **options})
+
+    async def send_many_stored(self, keys: list[Row], positions: dict[str, int], options: Parameters) -> int:
+        rows = sorted((message_id, receiver, positions[message_id]) for receiver, message_id in keys)
+        ids, receivers, order = map(list, zip(*rows, strict=True))
+        return await self._count(enqueue.QUEUE_MANY, {"id": ids, "to_node": receivers, "position": order, **options})
+
+    async def fetch_digests(self, columns: Columns) -> list[Row]:
+        return await self._transaction.fetch_all(store.SELECT_MANY, {"id": columns["id"]})
+
+    async def fetch_messages(self, ids: list[str], receivers: set[str]) -> list[Row]:  # noqa: ARG002 - the interface
+        return await self._transaction.fetch_all(claim.MESSAGES_OF, {"id": ids})
+
+    async def has_unique_ids(self) -> bool:
+        # After `distribute`, a cached answer would cause a valid message to be rejected.
+        return await self._transaction.fetch_one(IS_DISTRIBUTED) != (True,)
+
+    async def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
+        return await self._transaction.fetch_all(ack.ACK_ONE_WITH_RESULT, {**settle.lease(delivery), "result": result})
+
+    async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
+        outcome: Parameters = {**outcomes.claims(deliveries), "at": [], "state": "done", "result": result}
+        await self._transaction.execute(outcomes.KEEP, outcome)
+
+    async def plan_withdrawal(self, message_id: str) -> list[Step]:
+        return [(delete.WITHDRAW, {"message_id": message_id})]
+
+    def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:
+        return [[*chain.from_iterable(by_receiver)]]
+
+    def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+        return True, receivers
+
+    async def _count(self, statement: Statement, parameters: Parameters) -> int:
+        ((count,),) = await self._transaction.fetch_all(statement, parameters)
+        return int(count)
