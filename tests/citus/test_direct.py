@@ -25,7 +25,7 @@ def open_direct(request, cluster):
 
 @pytest.fixture
 def lasting_numbers(monkeypatch):
-    monkeypatch.setattr("mesh_storage._citus.number_reserve._MAX_AGE_S", math.inf)
+    monkeypatch.setattr("mesh_storage._citus.worker_calls._MAX_AGE_S", math.inf)
 
 
 @contextmanager

@@ -97,7 +97,7 @@ def test_calls_that_the_shared_query_cannot_see_share_a_budget(storage, tenant_u
 
 
 def test_call_whose_turn_never_comes_looks_before_it_ends(storage, raw, monkeypatch):
-    monkeypatch.setattr("mesh_storage._features.messaging.poll_budget._TURNS", 0)
+    monkeypatch.setattr("mesh_storage._features.messaging.due_hint._TURNS", 0)
     raw.execute("DROP FUNCTION mesh_delivery_hint")
     send(storage, "red", delay=0.2)
     assert ids(poll(storage, "red", wait=0.4)()) == ["red/gw"]

@@ -7,9 +7,8 @@ from collections.abc import Iterable
 from mesh_storage._features.call_modes import reads
 from mesh_storage._features.changefeed.app_tables import LOOK_UP, service_tables
 from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, decode, omit_xmin
-from mesh_storage._features.changefeed.sql import PART_SIZE, ChangeQuery, query_of, split_names
+from mesh_storage._features.changefeed.sql import PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
 from mesh_storage._features.changefeed.types import Batch, Watchable
-from mesh_storage._features.changefeed.visible_keys import VisibleKeys
 from mesh_storage._features.kv.sql import key_range
 from mesh_storage._postgres.spool import Spool
 from mesh_storage._postgres.statement import Row, Statement
