@@ -23,6 +23,10 @@ BEGIN
     $create$, pg_catalog.format($body$
         BEGIN
             IF $3 OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+                IF current_setting('transaction_read_only') = 'on' THEN
+                    RAISE invalid_transaction_state USING MESSAGE =
+                        'a transaction that has written cannot store its commit token after SET TRANSACTION READ ONLY';
+                END IF;
                 INSERT INTO %1$s (expires_at, id, stored) VALUES (to_timestamp($1), $2, true);
                 IF to_timestamp($1) BETWEEN now() AND clock_timestamp() THEN
                     RAISE serialization_failure USING MESSAGE = 'the commit has arrived after its token has expired';
@@ -115,7 +119,8 @@ BEGIN
 END $do$
 
 -- part: forget
-DELETE FROM mesh_commits
+-- The refusals stay, because their commits may still be on their way.
+DELETE FROM mesh_commits WHERE stored OR complete_since IS NOT NULL
 
 -- part: forget
 INSERT INTO mesh_commits (complete_since) VALUES (pg_catalog.clock_timestamp())

@@ -52,8 +52,8 @@ class AsyncLease:
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
         self._term: LeaseTerm | None = None
         self._renewal: AsyncPeriodicTask | None = None
-        self._failed_token: int | None = None
-        """The token of the last failed acquisition, whose commit may have succeeded."""
+        self._in_doubt: StateEntry | None = None
+        """The entry of the last failed acquisition, whose commit may have succeeded."""
 
     @property
     def held(self) -> bool:
@@ -151,12 +151,12 @@ class AsyncLease:
             # Read first, because even an upsert that changes nothing locks the row and uses a transaction ID.
             async with self._unit_of_work(timeout, read_only=True) as uow:
                 present = await uow.state.find(self._name)
-            if present is not None and present.version != self._failed_token:
+            if present is not None and not self._is_in_doubt(present):
                 return present
             try:
                 if present is not None:
                     async with self._unit_of_work(timeout, autocommit=True) as uow:
-                        await uow.state.delete(self._name, if_version=self._failed_token)
+                        await uow.state.delete(self._name, if_version=present.version)
                 await self._acquire(timeout)
             except ConflictError as error:  # Another process has acquired the lease first.
                 unreadable = 0 if error.actual else unreadable + 1
@@ -171,6 +171,11 @@ class AsyncLease:
             "use names that are unique across tenants"
         )
 
+    def _is_in_doubt(self, present: StateEntry) -> bool:
+        # After a failover, another holder may get the same version.
+        own = self._in_doubt
+        return own is not None and (own.version, own.expires_at) == (present.version, present.expires_at)
+
     async def _acquire(self, timeout: float) -> None:
         token = None
         try:
@@ -184,13 +189,14 @@ class AsyncLease:
                 # the row is locked.
                 entry = await uow.state.put(self._name, self._holder, if_version=token, ttl=self._ttl)
                 token = entry.version
+                self._in_doubt = entry
             assert token is not None, "the entry was stored"
             self._hold(LeaseTerm(token, self._ttl.total_seconds(), requested_at))
+            self._in_doubt = None
         except BaseException:
             # The commit may or may not have succeeded, so try to release the lease. This cannot release another
             # holder's lease, because every holder has a different fencing token.
             if token is not None and self._renewal is None:
-                self._failed_token = token
                 if self._term is not None:
                     self._term.end()
                 await uninterrupted(self, self._release, token)

@@ -78,6 +78,13 @@ def test_run_settles_a_commit_without_any_grant_on_the_tokens(mesh_storage_url, 
     assert (len(calls), relay.count) == (1, 1)
 
 
+def test_roles_grants_the_functions_if_public_has_lost_them(mesh_storage_url, raw, tenant):
+    raw.execute("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC")
+    schema.grants(mesh_storage_url, service=tenant, apply=True)
+    allowed = f"has_function_privilege('{tenant}', oid, 'EXECUTE')"
+    assert value(raw, f"SELECT count(*) FROM pg_proc WHERE proname ~ '^mesh_' AND {allowed}") == 3
+
+
 @pytest.mark.parametrize("isolation", ["read committed", "serializable"])
 def test_commits_prune_the_table_without_conflicts(mesh_storage_url, raw, monkeypatch, isolation):
     def write(key):

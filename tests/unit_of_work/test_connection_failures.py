@@ -144,7 +144,7 @@ def test_session_terminated_during_commit_reports_unknown_outcome(storage: MeshS
     assert (error.value.committed, error.value.retryable) == ("unknown", True)
 
 
-def test_run_reports_unknown_commit_outcome_from_earlier_attempt(storage: MeshStorage, raw: Raw) -> None:
+def test_run_reports_no_if_an_earlier_commit_without_a_reply_was_not_stored(storage: MeshStorage, raw: Raw) -> None:
     thread = terminate_within_commit(raw)
     attempts = itertools.count(1)
 
@@ -156,7 +156,7 @@ def test_run_reports_unknown_commit_outcome_from_earlier_attempt(storage: MeshSt
     with pytest.raises(NotFoundError) as error:
         storage.run(work)
     thread.join()
-    assert (next(attempts), error.value.committed) == (3, "unknown")
+    assert (next(attempts), error.value.committed) == (3, "no")
 
 
 # Unresponsive server

@@ -7,7 +7,7 @@ from contextlib import ExitStack, suppress
 import psycopg
 import pytest
 from sqlalchemy import event, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import OperationalError, ResourceClosedError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from mesh_storage import MeshStorage, MeshStorageError, Node, UnavailableError, backup, schema
@@ -109,7 +109,7 @@ def pay_and_commit_session(uow):
 def raises_unknown(call):
     with pytest.raises(MeshStorageError) as raised:
         call()
-    assert raised.value.committed == "unknown"
+    assert (raised.value.committed, raised.value.retryable) == ("unknown", False)
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -199,9 +199,67 @@ def test_question_waits_for_a_commit_that_is_under_way(storage, relay, raw, valu
 
 def test_work_after_a_commit_without_a_reply_is_not_retried(storage, relay, payments):
     relay.faults.append("reply")
-    with pytest.raises(UnavailableError) as raised:
-        storage.run(lambda uow: [pay_and_commit(uow), pay(uow)])
-    assert (raised.value.retryable, payments()) == (False, [1])
+    raises_unknown(lambda: storage.run(lambda uow: [pay_and_commit(uow), pay(uow)]))
+    assert payments() == [1]
+
+
+def test_commit_of_nothing_does_not_confirm_a_lease_after_the_connection_was_lost(network, relay, payments):
+    storage = network[1]()
+    with storage.lease("leader", b"", ttl=600) as lease:
+        relay.faults.append("reply")
+        raises_unknown(lambda: storage.run(lambda uow: [pay_and_commit(uow), uow.commit()], lease=lease))
+    assert payments() == [1]
+
+
+def test_run_returns_if_only_its_last_and_empty_commit_is_lost(network, relay, payments):
+    storage = network[1]()
+    with storage.lease("leader", b"", ttl=600) as lease:
+        relay.faults.extend([None, "reply"])
+        assert [storage.run(pay_and_commit, lease=lease)] == payments()
+    assert relay.count == 1
+
+
+@pytest.mark.parametrize("fault", ["reply", "commit"])
+def test_connection_of_the_session_does_not_reconnect(mesh_storage_url, tmp_path, payments, fault):
+    def work(uow):
+        connection = uow.session.connection()
+        with suppress(MeshStorageError):
+            uow.commit()
+        uow.rollback()
+        connection.execute(text("SELECT pay()"))
+
+    with relayed(mesh_storage_url, tmp_path, CommitRelay) as relay, MeshStorage.open(relay.url) as storage:
+        relay.faults.append(fault)
+        with pytest.raises(ResourceClosedError):
+            storage.run(work)
+    assert payments() == []
+
+
+@pytest.mark.parametrize("sql", ["NOTIFY paid", "SELECT pg_notify('paid', '')"])
+def test_notification_is_sent_once(storage, relay, sql):
+    calls = []
+    relay.faults.append("reply")
+    storage.run(lambda uow: calls.append(uow.session.execute(text(sql))))
+    assert (len(calls), relay.count) == (1, 1)
+
+
+def test_transaction_that_turns_read_only_after_a_write_is_refused(storage, payments):
+    with pytest.raises(MeshStorageError, match="after SET TRANSACTION READ ONLY") as raised:
+        storage.run(lambda uow: [pay(uow), uow.session.execute(text("SET TRANSACTION READ ONLY"))])
+    assert (raised.value.committed, raised.value.retryable, payments()) == ("no", False, [])
+
+
+@pytest.mark.parametrize(
+    "sql", ["SELECT '; commit'", "DO $$ BEGIN NULL; END; $$", "CREATE TEMP TABLE t () ON COMMIT DROP -- ; end"]
+)
+def test_sql_that_only_mentions_a_commit_is_retried(storage, payments, sql):
+    def work(uow):
+        uow.session.execute(text(sql))
+        if pay(uow) == 1:
+            raise UnavailableError
+
+    storage.run(work)
+    assert payments() == [2]
 
 
 def test_work_that_catches_an_unknown_commit_is_not_retried(storage, relay, payments, monkeypatch):
@@ -219,7 +277,7 @@ def test_work_that_catches_an_unknown_commit_is_not_retried(storage, relay, paym
 
 
 @pytest.mark.filterwarnings("ignore:transaction already deassociated")  # A plain Session warns too.
-@pytest.mark.parametrize("how", ["COMMIT", "end", "SELECT 1; commit;", None])
+@pytest.mark.parametrize("how", ["COMMIT", "end", "SELECT 1; commit work; BEGIN", "/* now */ COMMIT -- done", None])
 def test_commit_that_bypasses_the_unit_of_work_is_not_retried(mesh_storage_url, tmp_path, payments, how):
     def work(uow):
         pay(uow)
@@ -418,6 +476,20 @@ def test_token_outlasts_the_retries_by_the_clock_of_the_database(mesh_storage_ur
         storage.run(pay, within=7200)
     kept = value("SELECT extract(epoch FROM max(expires_at) - now()) FROM mesh_commits")
     assert 7200 < kept <= 7200 + commit_token.RETENTION_S + 1
+
+
+def test_late_commit_fails_after_a_repair(storage, relay, mesh_storage_url, payments):
+    relay.faults.append("late")
+    paid = storage.run(pay)
+    schema.repair(mesh_storage_url)
+    relay.release.set()
+    assert eventually(lambda: relay.late_replies)
+    assert payments() == [paid]
+
+
+def test_many_attempts_keep_a_token_for_little_more_than_an_hour(storage, value):
+    storage.run(pay, attempts=10**30)
+    assert value("SELECT max(expires_at) - now() BETWEEN '1 hour' AND '71 minutes' FROM mesh_commits")
 
 
 def test_commit_fails_if_it_arrives_after_its_refusal_was_pruned(storage, relay, value, payments, monkeypatch):

@@ -24,8 +24,6 @@ from mesh_storage import (
     StorageTimeoutError,
     UnitOfWork,
 )
-from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.sync._postgres.transaction import Transaction
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw, Undo, at_commit, undone
@@ -200,39 +198,6 @@ def test_run_retries_create_only_put_after_repeated_conflicts(storage: MeshStora
     found: list[object] = []
     storage.run(work, attempts=5)
     assert found == [None] * 4
-
-
-def test_run_stores_an_update_once_and_reports_unknown_if_the_commit_response_is_lost(
-    storage: MeshStorage, node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The server commits the first attempt, but the client never receives the response."""
-    attempts: list[object] = []
-
-    def commit_and_lose(transaction: Any) -> None:
-        transaction.connection.send_commit(b"COMMIT")
-        monkeypatch.undo()
-        transaction.connection.close()
-        raise psycopg.OperationalError("connection lost")
-
-    async def commit_async_and_lose(transaction: Any) -> None:
-        await transaction.connection.send_commit(b"COMMIT")
-        monkeypatch.undo()
-        await transaction.connection.close()
-        raise psycopg.OperationalError("connection lost")
-
-    def work(uow: UnitOfWork) -> None:
-        attempts.append(node.row_version)
-        uow.nodes.update(node)
-
-    monkeypatch.setattr(Transaction, "_commit", commit_and_lose)
-    monkeypatch.setattr(AsyncTransaction, "_commit", commit_async_and_lose)
-    node.port = 7
-    with pytest.raises(ConflictError) as error:
-        storage.run(work)
-    assert len(attempts) > 1
-    assert error.value.committed == "unknown"
-    stored = storage.nodes.get(node.id)
-    assert (stored.port, stored.row_version) == (7, node.row_version + 1)
 
 
 def test_run_retry_rejects_generator_exhausted_by_earlier_attempt(storage: MeshStorage) -> None:

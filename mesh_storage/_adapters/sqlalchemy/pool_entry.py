@@ -72,3 +72,8 @@ class PoolEntry(PoolProxiedConnection):
 
     def __getattr__(self, key: str) -> Any:
         return getattr(object.__getattribute__(self, "dbapi_connection"), key)
+
+
+def forbid_reconnection(connection: Any) -> None:
+    """Keep an invalidated `Connection` from reconnecting. Unlike `close`, this lets a Session roll it back."""
+    connection._Connection__can_reconnect = False

@@ -11,6 +11,7 @@ import time
 
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._util.clock import now
+from mesh_storage.errors import MeshStorageError
 
 RETENTION_S = 600.0
 """How long a token is kept beyond the time for its retries. This allows for slow connections and drifting clocks."""
@@ -27,7 +28,8 @@ class CommitToken:
         # The application's work may have changed the `search_path`.
         self._namespace = namespace.encode()
         self._id = os.urandom(16)
-        self._key = b"%.3f, '%b'" % (time.time() + clock_offset + retry_s + RETENTION_S, self._id.hex().encode())
+        self._lifetime_s = retry_s + RETENTION_S
+        self._key = b"%.3f, '%b'" % (time.time() + clock_offset + self._lifetime_s, self._id.hex().encode())
         self._created_at = now()
 
     def add_to(self, commit: bytes, *, has_written: bool) -> bytes:
@@ -45,8 +47,14 @@ class CommitToken:
         question.is_reused = False
         return question
 
-    def read_answer(self, answer: Row) -> bool | None:
-        """Return whether the commit was stored, or None if a pruning or a restore may have removed its token."""
+    def has_expired(self) -> bool:
+        return now() - self._created_at > self._lifetime_s
+
+    def read_answer(self, answer: Row) -> bool:
+        """Return whether the commit was stored. Raise if a pruning or a restore may have removed its token."""
         is_stored, has_expired, complete_for_s = answer
-        is_certain = not has_expired and (complete_for_s or 0.0) > now() - self._created_at
-        return bool(is_stored) if is_stored or is_certain else None
+        if not is_stored and has_expired:
+            raise MeshStorageError("its token has expired by the server's clock")
+        if not is_stored and (complete_for_s or 0.0) <= now() - self._created_at:
+            raise MeshStorageError("a restore, a repair or a migration has removed the tokens since then")
+        return bool(is_stored)

@@ -15,7 +15,7 @@ from sqlalchemy.exc import DisconnectionError
 from mesh_storage._adapters.sqlalchemy import events_of, has_listeners
 from mesh_storage._adapters.sqlalchemy.execution import Send, execute_with_events
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners
-from mesh_storage._adapters.sqlalchemy.pool_entry import PoolEntry
+from mesh_storage._adapters.sqlalchemy.pool_entry import PoolEntry, forbid_reconnection
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.aio._postgres.deadline_connection import IDLE, AsyncDeadlineConnection
 
@@ -120,8 +120,7 @@ class AsyncListenerEvents:
         wrapper: Connection | None = getattr(self, "sqlalchemy", None)
         if wrapper is not None and not wrapper.closed:
             wrapper.invalidate()
-            if wrapper.get_transaction() is None:
-                wrapper.close()  # Otherwise it would reconnect if other code still uses it.
+            forbid_reconnection(wrapper)  # Other code may still use it, and would then write in autocommit mode.
 
     def _emit_checkout(self, begin: bytes) -> None:
         try:

@@ -54,6 +54,7 @@ class Role:
         self._connection = connection
         self._relations = relations
         self._name = name
+        self._writes = writes
         self._library_tables = [*relations.ours.values()]
         self._anchor = relations.ours[VERSION_TABLE]
         self._needed = {
@@ -91,6 +92,8 @@ class Role:
             f"REVOKE GRANT OPTION FOR {clause} FROM {grantee} CASCADE" for clause in clauses(by_table(optional))
         )
         yield from (f"GRANT {clause} TO {grantee}" for clause in clauses(needed))
+        if self._writes and (closed := column(connection, _CLOSED_COMMIT_FUNCTIONS, self._anchor, self._name)):
+            yield f"GRANT EXECUTE ON FUNCTION {', '.join(closed)} TO {grantee}"
 
     def left_by_default(self) -> Iterator[str]:
         """Yield a REVOKE statement for privileges that the role received through ALTER DEFAULT PRIVILEGES.
@@ -148,6 +151,12 @@ _LIBRARY_RELATIONS = """
 _DATABASE_SCHEMA_OWNER = """
     SELECT quote_ident(current_database()), quote_ident(nspname), quote_ident(pg_get_userbyid(relowner))
     FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = %s::regclass
+"""
+_CLOSED_COMMIT_FUNCTIONS = """
+    SELECT format('%%s.%%I', pronamespace::regnamespace, proname) FROM pg_proc
+    WHERE proname IN ('mesh_record_commit', 'mesh_settle_commit', 'mesh_prune_commits')
+    AND pronamespace = (SELECT relnamespace FROM pg_class WHERE oid = %s::regclass)
+    AND NOT has_function_privilege(%s, oid, 'EXECUTE') ORDER BY 1
 """
 _BY_DEFAULT = """
     SELECT privilege_type FROM pg_class
