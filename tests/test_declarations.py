@@ -167,7 +167,9 @@ def test_every_example_of_the_reference_is_run():
 
 
 def test_frozen_trigger_functions_match_their_source():
-    frozen = {" ".join(sql.split()) for sql in frozen_sql.read_trigger_functions().values()}
+    functions = frozen_sql.read_trigger_functions()
+    del functions["mesh_record_commit"]  # Its revision's file is its only source.
+    frozen = {" ".join(sql.split()) for sql in functions.values()}
     assert {" ".join(sql.split()) for sql in trigger_functions.functions()} == frozen, (
         "run make generate, or freeze your change of tools/trigger_functions.py in a new revision"
     )

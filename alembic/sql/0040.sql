@@ -15,6 +15,17 @@ DECLARE
     ) IS NULL;
     step text;
 BEGIN
+    IF pg_catalog.to_regclass(tokens) IS NULL THEN
+        CREATE TABLE mesh_commits (
+            expires_at timestamptz NOT NULL DEFAULT 'epoch',
+            id uuid NOT NULL DEFAULT pg_catalog.gen_random_uuid(),
+            stored boolean NOT NULL DEFAULT false,
+            complete_since timestamptz,
+            CONSTRAINT mesh_commits_pkey PRIMARY KEY (expires_at, id)
+        );
+        CREATE INDEX mesh_commits_mark_idx ON mesh_commits (expires_at) WHERE complete_since IS NOT NULL;
+    END IF;
+
     -- The arguments are the token's expiry time and id, and whether the client knows of a write. A write to a foreign
     -- table gets no transaction id. If the token has expired on its way, its refusal may have been pruned already.
     EXECUTE pg_catalog.format($create$
@@ -108,7 +119,7 @@ DO $do$
 DECLARE
     reader text;
 BEGIN
-    -- Only backups read this other table. Those of every release include mesh_commits.
+    -- Only backups read this other table. Those of earlier releases include mesh_commits.
     FOR reader IN
         SELECT coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
         FROM pg_catalog.pg_class, pg_catalog.aclexplode(relacl)

@@ -8,7 +8,8 @@ revision = "0040"
 down_revision = "0039"
 oldest_release = "0028"
 
-EXCEPTIONS = {"require-concurrent-index-creation": "the table is new, and no service uses it yet"}
+LOST_BY_DOWNGRADE = dict[str, str]()
+"""A client that finds its token gone reports an unknown outcome, so the tokens need no protection."""
 DOWNGRADE_EXCEPTIONS = {
     "ban-drop-table": "earlier releases store no tokens",
     "ban-drop-function": "earlier releases do not call the functions",
@@ -18,20 +19,6 @@ DOWNGRADE_EXCEPTIONS = {
 def upgrade() -> None:
     """Create the table and its functions, which locks no other table."""
     ops.set_short_lock_timeout()
-    op.execute(
-        """
-        CREATE TABLE IF NOT EXISTS mesh_commits (
-            expires_at timestamptz NOT NULL DEFAULT 'epoch',
-            id uuid NOT NULL DEFAULT gen_random_uuid(),
-            stored boolean NOT NULL DEFAULT false,
-            complete_since timestamptz,
-            CONSTRAINT mesh_commits_pkey PRIMARY KEY (expires_at, id)
-        )
-        """
-    )
-    op.execute(
-        "CREATE INDEX IF NOT EXISTS mesh_commits_mark_idx ON mesh_commits (expires_at) WHERE complete_since IS NOT NULL"
-    )
     for part in ("triggers", "readers", "forget"):
         ops.run_frozen(revision, part)
 

@@ -71,8 +71,6 @@ def check(existing: Existing, *, overwrite: bool) -> None:
     if overwrite:
         return
     for name in existing.names:
-        if name == (location.namespace, table_names.COMMITS):
-            continue
         if not is_version(name) and value(existing.connection, f"SELECT EXISTS (SELECT FROM {catalog.only([name])})"):
             _, table = name
             raise ConflictError(

@@ -9,8 +9,6 @@ GO_TABLES = (
     *("mesh_consensus_log", "mesh_routing_table", "mesh_runtime_config"),
 )
 """The tables that the legacy Go service also has."""
-COMMITS = "mesh_commits"
-"""The tokens of recent commits."""
 SINCE: Mapping[str, str] = {
     **dict.fromkeys(GO_TABLES, "0001"),
     **{aggregate.table_name: aggregate.since for aggregate in AGGREGATES},
@@ -22,7 +20,6 @@ SINCE: Mapping[str, str] = {
     "mesh_consensus_state": "0019",
     "mesh_consensus_entries": "0019",
     "mesh_outcomes": "0027",
-    COMMITS: "0040",
 }
 """Maps each library data table to the revision that creates it. Application tables on `Base` are not included."""
 LOG = "mesh_changes"
@@ -41,4 +38,6 @@ FORMER_VERSION_TABLE = "alembic_version"
 """The name of the Alembic version table up to revision 0009."""
 LOG_TABLES = (LOG, EPOCH)
 """The change log tables, added in revision 0010. Backups exclude them, and a restore starts a new change log."""
-TABLES = (*SINCE, VERSION_TABLE, REVISION_TABLE, *LOG_TABLES)
+COMMITS = "mesh_commits"
+"""The tokens of recent commits, added in revision 0040. Backups exclude them too."""
+TABLES = (*SINCE, VERSION_TABLE, REVISION_TABLE, *LOG_TABLES, COMMITS)

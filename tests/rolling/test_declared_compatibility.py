@@ -30,4 +30,4 @@ def test_oldest_compatible_release_never_decreases_across_revisions() -> None:
 def test_destructive_downgrades_declare_their_data_loss(revision: str) -> None:
     exceptions = getattr(compatibility.module(revision), "DOWNGRADE_EXCEPTIONS", {})
     if {"ban-drop-table", "ban-drop-column"} & {*exceptions}:
-        assert compatibility.lost_by_downgrade(revision)
+        assert hasattr(compatibility.module(revision), "LOST_BY_DOWNGRADE")

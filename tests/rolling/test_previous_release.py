@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from pathlib import Path
 
 import psycopg
 import pytest
-from sqlalchemy import NullPool, create_engine
+from sqlalchemy import NullPool, create_engine, make_url
 
 from mesh_storage import Mesh, MeshStorage, backup, schema, send_statement
 from mesh_storage.schema import table_lookup
@@ -16,6 +17,7 @@ from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
 from tests.rolling.conftest import PROGRAMS, Release, taken
 from tests.support.helpers import message
+from tests.support.roles import PASSWORD
 from tests.support.schema_helpers import execute, rows, server
 
 pytestmark = pytest.mark.heavy
@@ -178,3 +180,33 @@ def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, r
         for number, key in enumerate([None, "k", "k"], 1):
             connection.execute(send_statement(message(number), key=key, receivers=["b", "c"], expires=3600))
     assert release.run(mesh_storage_url, PROGRAMS / "consume_until.py", "m-3") == (0, "1\n2\n3\n")
+
+
+@pytest.mark.parametrize("version", ["0.10.5"], indirect=True)
+def test_roles_of_the_previous_release_need_no_new_grant(mesh_storage_databases, release, tmp_path):
+    names = {kind: f"{kind}_{os.urandom(4).hex()}" for kind in ("service", "reader")}
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        execute(url, *(f"CREATE ROLE {name} LOGIN PASSWORD '{PASSWORD}'" for name in names.values()))
+        service, reader = (
+            make_url(url).set(username=name, password=PASSWORD).render_as_string(hide_password=False)
+            for name in names.values()
+        )
+        try:
+            for command in (["upgrade"], ["roles", "--apply", *(f"--{kind}={name}" for kind, name in names.items())]):
+                status, said = release.run(url, "-m", "mesh_storage", *command)
+                assert status == 0, said
+            schema.upgrade(url)
+            with MeshStorage.open(service) as storage:
+                storage.run(lambda uow: uow.state.put("a", b"kept"))
+            status, said = release.run(reader, "-m", "mesh_storage", "backup", tmp_path / "backup")
+            assert status == 0, said
+        finally:
+            execute(url, *(f"DROP OWNED BY {name}; DROP ROLE {name}" for name in names.values()))
+    for revision in (None, "0039", "head"):
+        with mesh_storage_databases.fresh(with_schema=False) as target:
+            if revision:
+                schema.upgrade(target, revision)
+            backup.restore(target, tmp_path / "backup")
+            assert rows(target, "SELECT count(*), count(complete_since) FROM mesh_commits") == [(1, 1)]
+            with MeshStorage.open(target) as storage:
+                assert storage.run(lambda uow: uow.state.put("b", uow.state.get("a").value)).value == b"kept"

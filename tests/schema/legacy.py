@@ -271,7 +271,7 @@ def others(url: str) -> list[tuple[Any, ...]]:
         WHERE NOT tgisinternal AND tgname NOT IN ({ours})
         UNION ALL SELECT 'function', proname, prosrc FROM pg_proc WHERE pronamespace = 'public'::regnamespace
         AND oid NOT IN (SELECT tgfoid FROM pg_trigger WHERE tgname IN ({ours}))
-        AND proname NOT IN ('mesh_log_change', 'mesh_delivery_hint')
+        AND proname NOT IN ('mesh_log_change', 'mesh_delivery_hint') AND proname !~ '^mesh_.*_commits?$'
         UNION ALL SELECT 'extension', extname, extversion FROM pg_extension
         ORDER BY 1, 2
         """,

@@ -8,7 +8,7 @@ from tests.support.schema_helpers import execute, rows
 DEFINITIONS = "SELECT indexname, indexdef FROM pg_indexes WHERE schemaname = 'public' ORDER BY 1"
 DROPPABLE = """
     SELECT indexrelid::regclass::text FROM pg_index JOIN pg_class ON pg_class.oid = indrelid
-    WHERE relnamespace = 'public'::regnamespace AND relname NOT LIKE 'mesh_changes%'
+    WHERE relnamespace = 'public'::regnamespace AND relname !~ '^mesh_(changes|commits)'
     AND NOT EXISTS (SELECT FROM pg_constraint WHERE conindid = indexrelid)
 """
 

@@ -70,6 +70,8 @@ def test_fresh_schema_matches_models_except_for_known_objects(mesh_storage_url: 
         table_names.REVISION_TABLE,
         "mesh_consensus_log_stale",
         *table_names.LOG_TABLES,
+        table_names.COMMITS,
+        "mesh_commits_mark_idx",
         "mesh_state_key_c_idx",
         "mesh_routing_table_destination_c_idx",
         "mesh_runtime_config_key_c_idx",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
-from mesh_storage.models.table_names import COMMITS, EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE
+from mesh_storage.models.table_names import EPOCH, LOG, REVISION_TABLE, SINCE, TABLES, VERSION_TABLE
 from mesh_storage.schema.sql_helpers import Connection, literals, rows
 
 Grants: TypeAlias = Mapping[str, tuple[str, ...]]
@@ -16,15 +16,13 @@ BECOME = "CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'ME
 SEQUENCES = ("mesh_version_seq", "mesh_deliveries_seq_seq")
 """The library's sequences. Writers need no privileges on these sequences, because only triggers and an identity column
 use them."""
-_ONLY_BACKED_UP = ("mesh_consensus_log_stale", COMMITS)
-"""The tables that only their owner writes, in a migration or in a function, and that only backups read."""
+_STALE = "mesh_consensus_log_stale"
+"""The table of stale consensus log entries. Only migrations write to it, and only backups read it."""
 ALL = ("SELECT", "INSERT", "UPDATE", "DELETE")
 """The privileges that a service needs on an application table."""
 _NEVER_UPDATED = ("mesh_messages", "mesh_consensus_log", "mesh_consensus_entries")
 _NEEDED = {
-    table: ("SELECT", "INSERT", "DELETE") if table in _NEVER_UPDATED else ALL
-    for table in SINCE
-    if table not in _ONLY_BACKED_UP
+    table: ("SELECT", "INSERT", "DELETE") if table in _NEVER_UPDATED else ALL for table in SINCE if table != _STALE
 }
 """The privileges that a service needs to run units of work."""
 SERVICE: Grants = {
