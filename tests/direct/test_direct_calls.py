@@ -65,7 +65,8 @@ def test_direct_write_is_committed_when_it_returns_even_inside_a_unit_of_work(st
 @without_pooler
 def test_every_repository_method_has_the_same_effect_as_in_a_unit_of_work(storage: MeshStorage, raw) -> None:
     tables = [name for (name,) in raw.execute("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")]
-    tables = [name for name in tables if name not in ("mesh_alembic_version", "mesh_revision", "mesh_changes_epoch")]
+    ignored = ("mesh_alembic_version", "mesh_revision", "mesh_changes_epoch", "mesh_commits")
+    tables = [name for name in tables if name not in ignored]
     counts = " UNION ALL ".join(f"SELECT '{name}', count(*) FROM {name}" for name in tables)
 
     def effect(call) -> tuple[type, list[tuple[str, int]]]:

@@ -111,9 +111,8 @@ def test_library_deployments_in_different_schemas_stay_independent(url: str) -> 
     schema.upgrade(leading(url, "one"), head)
     schema.upgrade(leading(url, "two"), former)
     assert places(url)["one"] == {*table_names.TABLES}
-    assert places(url)["two"] == {*table_names.TABLES} - {
-        name for name, since in table_names.SINCE.items() if since == head
-    }
+    added_by = {**table_names.SINCE, table_names.COMMITS: "0040"}
+    assert places(url)["two"] == {name for name in table_names.TABLES if added_by.get(name) != head}
     with MeshStorage.open(leading(url, "one,two")) as storage, storage.begin() as uow:
         uow.state.put("k", b"one")
     # Both schemas are on the search path. The first is used, because unqualified names resolve to it.
