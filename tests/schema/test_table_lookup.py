@@ -55,6 +55,7 @@ def test_each_revision_creates_exactly_its_declared_tables(url: str, revision: s
     schema.upgrade(url, revision)
     expected = {name for name, since in table_names.SINCE.items() if since <= revision}
     expected |= {*table_names.LOG_TABLES} if revision >= library_triggers.SINCE else set()
+    expected |= {table_names.COMMITS} if revision >= "0040" else set()
     assert places(url) == {"public": expected | {table_names.VERSION_TABLE, table_names.REVISION_TABLE}}
 
 
