@@ -297,11 +297,12 @@ def _add_reading_options(load: Parser) -> None:
         load.add_argument(
             flag, action="append", default=[], type=_parse_pair, metavar=metavar, help=f"{text}; may be repeated"
         )
-    modes = load.add_mutually_exclusive_group()
-    text = "reject missing names and addresses, repeated names and links to unknown nodes"
-    modes.add_argument("--strict", action="store_const", const=True, help=text)
-    text = "complete, rename or skip such rows with a warning (default for the files of other tools)"
-    modes.add_argument("--lenient", dest="strict", action="store_const", const=False, help=text)
+    text = "encoding of CSV and JSON files without a byte order mark, such as cp1252 (default: utf-8)"
+    load.add_argument("--encoding", metavar="NAME", default="utf-8", help=text)
+    text = "store what the file says, or nothing (default)"
+    load.add_argument("--strict", action="store_true", default=True, help=text)
+    text = "complete, rename, round or skip the rows that cannot be stored as written, with a warning"
+    load.add_argument("--lenient", dest="strict", action="store_false", help=text)
 
 
 def _parse_pair(text: str) -> tuple[str, str]:

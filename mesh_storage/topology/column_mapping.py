@@ -1,4 +1,4 @@
-"""The import policy: which header supplies which column, which columns are guesses, and whether a table is strict.
+"""The import policy: which header supplies which column, and which columns are guesses.
 
 docs/importing.md states the policy. The other modules only apply these decisions, and
 tests/topology/headers.toml freezes their results.
@@ -13,9 +13,18 @@ from itertools import takewhile
 from mesh_storage.topology.addresses import choose_address, has_addresses, is_host, parse_address
 from mesh_storage.topology.columns import COLUMNS, DIRECTIONS, column_of, is_labels, list_examples, normalized, quoted
 from mesh_storage.topology.grids import find_column
-from mesh_storage.topology.records import CONVERT, ENDS, unreadable
+from mesh_storage.topology.records import (
+    CONVERT,
+    ENDS,
+    HEADER,
+    LENIENT,
+    Problem,
+    RefusalError,
+    choose_column,
+    show_option,
+)
 from mesh_storage.topology.synonyms import COMMON_VALUES, SYNONYMS, find_misspelled, recognize
-from mesh_storage.topology.tables import Layout, Options, Table
+from mesh_storage.topology.tables import Layout, Options, Row, Table, is_blank
 
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")
@@ -27,6 +36,7 @@ _MAYBE_SUBJECT = re.compile(
     r"|interface|iface|intf|if|nic)(name)?|vmid"
 )
 """Matches what runs on a device or is part of it, and may have its own address."""
+_PART = re.compile(r"(interface|iface|intf|if|nic)(name)?")
 _ATTRIBUTE = re.compile(
     r"(device|host|node|server|asset|hardware)?"
     r"(site|location|region|zone|area|country|city|campus|branch|office|building|floor|room|closet|datacent(er|re)|dc"
@@ -40,6 +50,7 @@ _ATTRIBUTE = re.compile(
 _OTHER_END = re.compile(
     r"^(remote|peer|neighbo|connect(ed|s)to|cable|side|termination|local(int|port)|[abz](end|side)|end[abz]$)"
 )
+_UPLINKS = ("switch", "router")
 _HOST_HEADERS = ("host", "hostname", "address")
 _MAX_LISTED = 40
 
@@ -47,9 +58,10 @@ _MAX_LISTED = 40
 class ColumnMapping:
     """The meaning of the headers of one table."""
 
-    def __init__(self, source: str, table: Table, options: Options, *, has_lenient_nodes: bool) -> None:
+    def __init__(self, source: str, table: Table, options: Options) -> None:
         self._source = source
         self._table = table
+        self.is_lenient = options.is_lenient
         self._is_graphml = table.layout is Layout.GRAPHML
         self.fallbacks: dict[str, list[str]] = {"name": [], "ip_address": []}
         """The headers to try if a row has no value under the column's own header."""
@@ -71,7 +83,9 @@ class ColumnMapping:
         self.candidates = self._rank_headers()
         self._own = {column.name for header in table.samples if (column := column_of(table.kind, header))}
         self.is_export = self._own >= {"name", "ip_address", "region_id", "public_key"}
-        present = _REQUIRED & {*self.chosen, *self.candidates}
+        present = {*self.chosen, *self._disabled, *(_REQUIRED & self.candidates.keys())}
+        if table.is_grid:  # In other formats, only some of the items may have the misspelled key.
+            present |= self._own
         self._misspelled = {
             header: name
             for header in self._list_unused()
@@ -87,15 +101,6 @@ class ColumnMapping:
             self._choose(name, [header for header in headers if self._is_plausible(name, header)])
         if table.kind == "nodes":
             self._guess_address()
-        is_strict = (self._is_ours and not self._is_inventory()) or not _REQUIRED.isdisjoint(self._misspelled.values())
-        if self._is_graphml and table.kind == "routes":
-            is_strict = not has_lenient_nodes
-        elif extends_ours and table.kind == "nodes" and "ip_address" not in self.headers:  # It may name cables.
-            is_strict |= any(_OTHER_END.search(normalized(header)) for header in self._list_unused())
-        self.is_lenient = not (is_strict if options.strict is None else options.strict)
-        self.completes_rows = self.is_lenient or (self._is_graphml and table.kind == "nodes" and not options.strict)
-        """The value of `Record.is_lenient`. GraphML may always lack addresses and repeat names."""
-        if table.kind == "nodes":
             self._add_fallbacks()
             self._check_name()
 
@@ -158,7 +163,13 @@ class ColumnMapping:
         elif not (self._is_ours and name in self.guessed):
             count = "several" if filled[2:] else "two"
             cause = f"the file has {count} columns for {name}: {list_examples(filled, _MAX_LISTED)}"
-            raise unreadable(self._source, f"{cause}; choose one with --column {name}=HEADER")
+            raise self._ask(name, cause, filled)
+
+    def _ask(self, name: str, cause: str, headers: list[str]) -> RefusalError:
+        """Return the refusal of a table in which one of several headers must be chosen, the most likely one first."""
+        options = tuple(choose_column(name, header) for header in headers[:_MAX_LISTED])
+        message = f"{cause}; pass {' or '.join(map(show_option, options))}"
+        return RefusalError(self._source, [Problem(f"{HEADER} of {self._source}", name, message, options)])
 
     def _check_name(self) -> None:
         """Ask for the name if the rows may describe something else than the node that a header like `Host` names."""
@@ -187,17 +198,26 @@ class ColumnMapping:
             subjects = [header for header in unused if _MAYBE_SUBJECT.fullmatch(normalized(header))]
             before = {header for header in takewhile(name.__ne__, samples) if _has_names(samples[header])}
             rivals += [header for header in subjects if header in before]
+            if normalized(name) in _UPLINKS and has_address:  # In a list of cameras, the address is the camera's.
+                rivals += [header for header in unknown if header in before and header in unused]
             if repeats := len({*map(str, samples[name])}) < len(samples[name]):
                 rivals += subjects + ends if has_address else unused
             if subjects or ends or repeats or before.intersection(unknown, unused):
                 self.guessed |= self.headers.keys() - self.chosen.keys()
         if rivals:
-            shown = " and ".join(quoted(header) for header in (name, rivals[0]) if header)
-            raise unreadable(
-                self._source,
-                f"it is unclear what a row with {shown} describes; "
-                "pass --column name=HEADER for nodes, or --column source=HEADER --column target=HEADER for routes",
-            )
+            raise self._ask_for_subject(name, rivals[0], may_link=not name or rivals[0] in ends)
+
+    def _ask_for_subject(self, name: str, rival: str, *, may_link: bool) -> RefusalError:
+        shown = " and ".join(quoted(header) for header in (name, rival) if header)
+        cause = f"it is unclear what a row with {shown} describes"
+        if may_link:
+            remedy = "pass --column name=HEADER for nodes, or --column source=HEADER --column target=HEADER for routes"
+            return RefusalError(self._source, [Problem(f"{HEADER} of {self._source}", "", f"{cause}; {remedy}")])
+        word = normalized(rival)
+        is_guest = _OTHER_SUBJECT.search(word) or _MAYBE_SUBJECT.fullmatch(word)
+        is_connected = normalized(name) in _UPLINKS and _has_names(self._table.samples[rival])
+        is_subject = (is_guest or is_connected) and not _PART.fullmatch(word)
+        return self._ask("name", cause, [rival, name] if is_subject else [name, rival])
 
     def _guess_address(self) -> None:
         """Recognize a header such as `public_ip` or `Address` if most of its values are addresses."""
@@ -243,11 +263,63 @@ class ColumnMapping:
         pairs = ", ".join(f"{quoted(header)} as {name}" for name, header in shown.items())
         return f"{self._source}: read {pairs}"
 
+    def find_use(self, header: str, row: Row) -> str | None:
+        """Return the column that a row's cell would supply, if any."""
+        uses = {used: name for name, used in self.headers.items()} | dict.fromkeys(self.labels.values(), "labels")
+        for name, headers in self.fallbacks.items():
+            if header in headers and is_blank(row.cells.get(self.headers.get(name, ""))):
+                return name
+        return uses.get(header)
+
+    def list_guessed_headers(self) -> dict[str, str]:
+        """Return the headers that confirm the guesses if the caller chooses them."""
+        names = self.guessed if self.fallbacks["ip_address"] else {*self.guessed, "ip_address"}
+        headers = {name: header for name, header in self.headers.items() if name in names and name not in self.chosen}
+        return {"bidirectional" if name == "direction" else name: header for name, header in headers.items()}
+
+    def find_unused_address(self) -> str | None:
+        """Return an ignored header with IP addresses, if the table has no column for the address."""
+        if self._table.kind != "nodes" or "ip_address" in {*self.headers, *self._disabled}:
+            return None
+        for header in self._list_unused():
+            is_other = _OTHER_ADDRESS.search(normalized(header)) or _SECOND_ADDRESS.search(normalized(header))
+            if not is_other and has_addresses(self._table.samples[header]):
+                return header
+        return None
+
+    def list_problems(self) -> list[Problem]:
+        """Return the ignored columns that have values, and that were probably meant as columns of the library."""
+        if self.is_lenient:
+            return []
+        problems: list[Problem] = []
+        for header in self._list_unused():
+            column = column_of(self._table.kind, header)
+            name = column.name if column else self._misspelled.get(header)
+            if name is None or name in {*self.chosen, *self._disabled} or not self._table.samples[header]:
+                continue
+            read = choose_column(name, header)
+            ignore = choose_column(name, self.headers.get(name, ""))
+            if self._table.kind == "meshes":
+                message = f"the nearest known column is {name!r}; correct the key; --lenient ignores it"
+                problems.append(Problem(HEADER, header, message, (LENIENT,)))
+            elif name == "labels" and self._is_ours and not self._is_graphml:
+                message = f'the labels must be a JSON object, such as {{"site": "ams"}}; {ignore} ignores them'
+                problems.append(Problem(HEADER, header, message, (ignore,)))
+            elif column is None and name in self._own:
+                message = f"the nearest known column is {name!r}; correct the key; {show_option(ignore)} ignores it"
+                problems.append(Problem(HEADER, header, message, (ignore, LENIENT)))
+            elif column is None or (self._is_graphml and name not in {*self.headers, "labels", "version"}):
+                remedy = f"{show_option(read)} reads it as that, and {show_option(ignore)} ignores it"
+                message = f"the nearest known column is {name!r}; {remedy}"
+                problems.append(Problem(HEADER, header, message, (read, LENIENT)))
+        return problems
+
     def list_warnings(self) -> list[str]:
         """Return the warnings about ignored headers."""
         warnings = [
             f"unknown column {quoted(header)} is ignored; the nearest known column is {name!r}"
             for header, name in [*self._misspelled.items()][:_MAX_LISTED]
+            if self.is_lenient or not self._table.samples[header]
         ]
         silent = {*self._misspelled, *(("label", "id", "key") if self._is_graphml else ())}
         if ignored := [header for header in self._list_unused() if header not in silent]:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import codecs
 import os
-import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal, TypeAlias
+
+import webencodings
 
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.labels import check_keys
@@ -18,7 +19,8 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.formats import csv_format, graphml_reader, json_format, xlsx_format
 from mesh_storage.topology.limits import SizeBudget
-from mesh_storage.topology.records import CONVERT_TEXT, Topology, raise_problems, unreadable
+from mesh_storage.topology.records import CONVERT_TEXT, RefusalError, Topology, unreadable
+from mesh_storage.topology.refusals import run_or_explain
 from mesh_storage.topology.row_validation import Collector
 from mesh_storage.topology.tables import Options, Table
 
@@ -31,19 +33,15 @@ _FORMATS: dict[str, Format] = {
     ".csv": "csv", ".tsv": "csv", ".txt": "csv", ".json": "json", ".graphml": "graphml", ".xml": "graphml"
 }  # fmt: skip
 
-_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-    (codecs.BOM_UTF8, "utf-8-sig"),
+_CHOOSE_ENCODING = (
+    "save the file as UTF-8, or pass its encoding with --encoding (encoding= in Python); Windows uses cp1252 for "
+    "Western European languages, cp1250 for Central European ones and cp1251 for Cyrillic"
 )
 _BINARY = {
     b"PK\x03\x04": "a workbook or a ZIP archive; pass --format xlsx, or save the sheet as CSV",
     b"\xd0\xcf\x11\xe0": "an Excel workbook; save the sheet as CSV",
     b"\x1f\x8b": "compressed with gzip; decompress it",
 }
-_UTF8_CHARACTER = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|[\xe2-\xef][\x80-\xbf]{2}")
 
 
 def format_of(path: Path, given: str | None = None) -> Format:
@@ -62,19 +60,31 @@ def read_file(
     format: InputFormat | None = None,  # noqa: A002 - the name of the command's option
     columns: Mapping[str, str] | None = None,
     labels: Mapping[str, str] | None = None,
-    strict: bool | None = None,
+    strict: bool = True,
     sheet: str | None = None,
+    encoding: str = "utf-8",
 ) -> Topology:
     """Read and validate one or more files without using a database. The arguments are as for `import_file`.
 
     Raises:
-        InvalidFileError: The file has invalid rows.
-        InvalidInputError: The file is missing, too large, malformed or ambiguous. The message names the cause.
+        InvalidFileError: The file cannot be stored as it is written.
+        InvalidInputError: The file is missing, too large or malformed. The message names the cause.
         ConfigurationError: The file is a workbook, and the extra `xlsx` is not installed.
     """
-    collector = collect(path, Options(format, columns or {}, labels or {}, strict, sheet, keeps_extra=True))
-    raise_problems(collector.topology.source, collector.problems, collector.topology.warnings)
-    return collector.topology
+
+    def read(options: Options) -> Topology:
+        collector = collect(path, options)
+        if collector.problems:
+            raise RefusalError(collector.topology.source, collector.problems, collector.topology.warnings)
+        return collector.topology
+
+    options = Options(format, columns or {}, labels or {}, is_lenient(strict), sheet, encoding, keeps_extra=True)
+    return run_or_explain(read, read, options)
+
+
+def is_lenient(strict: object) -> bool:
+    """Return whether the caller has turned `strict` off. None stands for the default."""
+    return strict is not None and not validation.flag("strict", strict)
 
 
 def collect(path: Paths, options: Options) -> Collector:
@@ -99,8 +109,11 @@ def collect(path: Paths, options: Options) -> Collector:
 def _check_options(options: Options) -> None:
     if options.format not in (None, "xlsx", *_FORMATS.values()):
         raise InvalidInputError("format must be 'csv', 'json', 'graphml' or 'xlsx'", field="format")
-    if options.strict is not None:
-        validation.flag("strict", options.strict)
+    try:
+        "".encode(validation.text("encoding", options.encoding))
+    except (LookupError, UnicodeError):
+        message = f"there is no encoding {quoted(options.encoding)}; use one of Python's names, such as cp1252"
+        raise InvalidInputError(message, field="encoding") from None
     for header in check_keys("labels", options.labels).values():
         validation.text("labels", header)
     known = [*COLUMNS["nodes"] | COLUMNS["routes"], "id"]
@@ -119,14 +132,17 @@ def _read_tables(path: str, file: Topology, options: Options, budget: SizeBudget
         remedy = "pass --format, or use a file whose name ends in .xlsx, .csv, .json or .graphml"
         raise InvalidInputError(f"the format of {file.source} is unknown; {remedy}; {CONVERT_TEXT}", field="path")
     chunks = _read_chunks(path, file.source, file_format, budget)
+    if path == "-" or not os.path.isfile(path):  # noqa: PTH113 - `Path.is_file` raises some errors
+        options.pipes[path] = options.pipes.get(path) or [*chunks]
+        chunks = iter(options.pipes[path])
     if file_format == "xlsx":
         return xlsx_format.read(b"".join(chunks), file, options, budget)
     if file_format == "graphml":
         tables = graphml_reader.read(chunks, file)
     elif file_format == "json":
-        tables = json_format.read(_decode(b"".join(chunks), file), file, options)
+        tables = json_format.read(_decode(b"".join(chunks), file.source, options.encoding), file, options)
     else:
-        tables = iter([csv_format.read(_decode(b"".join(chunks), file), file, options)])
+        tables = iter([csv_format.read(_decode(b"".join(chunks), file.source, options.encoding), file, options)])
     return ((file.source, table) for table in tables)
 
 
@@ -143,21 +159,17 @@ def _read_chunks(path: str, source: str, file_format: str, budget: SizeBudget) -
         raise unreadable(source, str(error.strerror)) from None
 
 
-def _decode(data: bytes, topology: Topology) -> str:
-    """Return a file's text. Add a warning to `topology` if the encoding is only a guess."""
+def _decode(data: bytes, source: str, encoding: str) -> str:
+    """Return a file's text. A byte order mark overrides the encoding."""
     for start, description in _BINARY.items():
         if data.startswith(start):
-            raise unreadable(topology.source, f"the file is {description} first")
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), None)
-    if encoding is None and b"\0" in data[:2]:
-        encoding = "utf-16-be" if data[0] == 0 else "utf-16-le"
+            raise unreadable(source, f"the file is {description} first")
     try:
-        return data.decode(encoding or "utf-8")
+        text, _ = webencodings.decode(data, webencodings.Encoding(encoding, codecs.lookup(encoding)), errors="strict")
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-    if encoding is None and not _UTF8_CHARACTER.search(data):
-        with suppress(UnicodeDecodeError):
-            text = data.decode("cp1252")
-            topology.warnings.append(f"line {line} is not UTF-8, so the file was read as Windows-1252")
-            return text
-    raise unreadable(topology.source, f"line {line} has an unknown or a mixed encoding; save the file as UTF-8")
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise unreadable(source, f"line {line} is not valid {encoding}; {_CHOOSE_ENCODING}") from None
+    if "\0" in text:
+        remedy = "save it as UTF-8, or pass its encoding, such as --encoding utf-16-le"
+        raise unreadable(source, f"the file contains NUL characters if it is read as {encoding}; {remedy}")
+    return text

@@ -17,8 +17,22 @@ from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.sync.unit_of_work import UnitOfWork
 from mesh_storage.topology.addresses import choose_address, drop_prefix_length
 from mesh_storage.topology.columns import ATTRIBUTES, SINGULAR, count_rows, list_examples, quoted
-from mesh_storage.topology.records import ALL_SKIPPED, KINDS, Kind, Problem, Record, RowChange, Topology, Values
+from mesh_storage.topology.records import (
+    ALL_SKIPPED,
+    CREATE_NODES,
+    KINDS,
+    LENIENT,
+    Kind,
+    Problem,
+    Record,
+    RowChange,
+    Values,
+    choose_column,
+    show_option,
+)
 from mesh_storage.topology.repeated_names import find_siblings, match_suffixes
+from mesh_storage.topology.row_conversion import NO_ADDRESS
+from mesh_storage.topology.row_validation import Collector
 
 CHUNK_SIZE = 2000
 _Link = tuple[str, str, Record]
@@ -70,11 +84,11 @@ def chunks(items: Iterable[Any]) -> Iterator[list[Any]]:
 class ImportPlan:
     """The changes that an import makes. Building the plan only reads from the database."""
 
-    def __init__(
-        self, uow: UnitOfWork, topology: Topology, mesh: str | None, rejected_nodes: set[str], *, create_nodes: bool
-    ) -> None:
-        self._create_nodes = create_nodes
-        self._rejected_nodes = {*rejected_nodes}
+    def __init__(self, uow: UnitOfWork, collector: Collector, mesh: str | None) -> None:
+        topology = collector.topology
+        self._create_nodes = collector.options.creates_nodes
+        self._unused_address = collector.unused_address
+        self._rejected_nodes = {*collector.rejected_nodes}
         self.changes = {kind: Changes() for kind in KINDS}
         self.problems: list[Problem] = []
         self._notes = defaultdict[str, list[str]](list)
@@ -173,10 +187,7 @@ class ImportPlan:
             if len(matches) > 1:
                 self._problem(record, "name", f"{quoted(name)} exists in several meshes; choose one with --mesh")
             elif matches and matches[0]["id"] in seen:
-                problem = f"{quoted(name)} is already listed in {seen[matches[0]['id']].location}"
-                self._problem(
-                    record, "name", problem if record.is_lenient else f"{problem}; to add a suffix, pass --lenient"
-                )
+                self._problem(record, "name", f"{quoted(name)} is already listed in {seen[matches[0]['id']].location}")
             elif matches:
                 seen[matches[0]["id"]] = record
                 self._in_file[record.values["name"]].append(matches[0])
@@ -186,8 +197,7 @@ class ImportPlan:
                 elif mesh is _ANY_MESH and len(self._nodes[name]) > 1:
                     self._notes[_ALSO_IN_A_MESH].append(name)
             elif "ip_address" not in values and not (record.is_lenient or topology.address_defaults_to_name):
-                remedy = "pass --column ip_address=HEADER, or --lenient to use the name"
-                self._problem(record, "ip_address", f"a value is required for a new node; {remedy}")
+                self._report_missing_address(record)
                 self._rejected_nodes.add(name)
             else:
                 if self._nodes.get(name):
@@ -225,8 +235,11 @@ class ImportPlan:
             self._unknown_ends.append(name)
         elif name not in self._rejected_nodes:
             place = f" in mesh {quoted(mesh)}" if isinstance(mesh, str) else ""
-            remedy = "import it first, or pass --create-nodes or --lenient"
-            self._problem(record, end, f"there is no node {quoted(name)}{place}; {remedy}")
+            remedy = (
+                "import it first; --create-nodes adds it with its name as the address, and --lenient skips the route"
+            )
+            options = (LENIENT,) if self._create_nodes else (CREATE_NODES, LENIENT)
+            self._problem(record, end, f"there is no node {quoted(name)}{place}; {remedy}", *options)
         return None
 
     def _resolve_routes(self) -> dict[tuple[str, ...], list[_Link]]:
@@ -302,10 +315,29 @@ class ImportPlan:
         for name, guess in guesses.items():
             if name in values and values[name] == guess != stored[name]:
                 del values[name]
-                flag = f"--column {'name' if 'name' in guesses else name}=HEADER"
-                warning = f"kept the stored {name} of {{}}, because the file is unclear; correct it, or pass {flag}"
-                self._notes[warning].append(self._describe(stored))
+                self._report_kept_value(record, name, stored)
         return values
+
+    def _report_missing_address(self, record: Record) -> None:
+        problem = "a value is required for a new node"
+        if self._unused_address:
+            option = choose_column("ip_address", self._unused_address)
+            self._problem(record, "ip_address", f"{problem}; {show_option(option)} supplies one", option, LENIENT)
+        else:
+            self._problem(record, "ip_address", f"{problem}; {NO_ADDRESS}", LENIENT)
+
+    def _report_kept_value(self, record: Record, name: str, stored: Values) -> None:
+        headers = record.guessed_headers or {}
+        # If the name is a guess, it is unclear what the row describes, and choosing the name settles the others too.
+        options = [choose_column(key, headers[key]) for key in dict.fromkeys(("name", name)) if key in headers]
+        if record.is_lenient:
+            remedy = f", or pass {show_option(options[0])}" if options else ""
+            warning = f"kept the stored {name} of {{}}, because the file is unclear; correct it"
+            self._notes[warning + remedy.replace("{", "{{").replace("}", "}}")].append(self._describe(stored))
+        else:
+            problem = f"it is unclear whether the file means to change the {name} of {quoted(self._describe(stored))}"
+            remedy = f"{show_option(options[0])} changes it, and " if options else ""
+            self._problem(record, name, f"{problem}; {remedy}--lenient keeps it", *options, LENIENT)
 
     def _compare(self, kind: Kind, stored: Values, values: Values) -> None:
         changes = self.changes[kind]
@@ -325,8 +357,8 @@ class ImportPlan:
     def _describe(self, row: Values) -> str:
         return row.get("name") or f"{self._names[row['source_node_id']]} -> {self._names[row['target_node_id']]}"
 
-    def _problem(self, record: Record, column: str, message: str) -> None:
-        self.problems.append(Problem(record.location, column, message))
+    def _problem(self, record: Record, column: str, message: str, *options: str) -> None:
+        self.problems.append(Problem(record.location, column, message, options))
 
 
 def read_values(kind: Kind, entity: object) -> Values:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections import defaultdict
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
@@ -16,9 +15,11 @@ KINDS: tuple[Kind, ...] = ("meshes", "nodes", "routes")
 ENDS = ("source", "target")
 CONVERT = "convert the file to a flat JSON list of nodes with a name and an ip_address, for example with jq"
 CONVERT_TEXT = f"YAML, INI and TOML cannot be imported; {CONVERT} after `yq -o json` or `ansible-inventory --list`"
-_EXAMPLES = 3
-_MAX_GROUPS = 20
-_VALUE = re.compile(r"""'[^']*'|"[^"]*"|-?\d+""")
+EXAMPLES = 3
+HEADER = "the header"
+"""The location of a problem with a whole column."""
+LENIENT = "--lenient"
+CREATE_NODES = "--create-nodes"
 Report: TypeAlias = Callable[[str, int, int], None]
 """A progress callback, which receives the name of the step, the number of finished rows and the total number."""
 
@@ -36,15 +37,17 @@ class Record:
     labels: dict[str, str | None] | None = None
     """The labels to set on a node, in addition to its other labels. None removes a label."""
     is_lenient: bool = False
-    """Whether a new node without an address gets its name as the address, or a route to an unknown node is skipped."""
+    """Whether the import may use the name as a missing address, skip the route, or ignore a guess, with a warning."""
     id: str | None = None
     """The id that another tool's table or JSON file gives the node."""
     repeated_name: str | None = None
     """The node's name in the file, if other nodes have the same name."""
     guesses: dict[str, Any] | None = None
-    """The values that were guessed, by column name. They apply only to a new row, unless you change `values`."""
+    """The values that were guessed, by column name. They cannot change a stored row, unless you change `values`."""
     alternatives: dict[str, Any] | None = None
     """Another reading of the node's `name` or `ip_address`, which applies if the node is stored that way."""
+    guessed_headers: dict[str, str] | None = None
+    """The headers to pass as `columns` to confirm the guesses, by column name."""
 
 
 @dataclass
@@ -62,7 +65,7 @@ class Topology:
     warnings: list[str] = field(default_factory=list[str])
     """The parts of the file that were ignored or adjusted."""
     address_defaults_to_name: bool = False
-    """Whether a new node without an address gets its name as the address. This is true for GraphML."""
+    """Whether a new node without an address gets its name as the address. This is true for lenient GraphML."""
     mappings: list[str] = field(default_factory=list[str])
     """How the headers were mapped to columns, for each table that has other headers than ours."""
 
@@ -83,56 +86,53 @@ class RowChange:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """One invalid value in a file."""
+    """One part of a file that cannot be stored as it is written."""
 
     location: str
     """The position in the file, such as `line 7`."""
     column: str
-    """The name of the column or attribute."""
+    """The name of the column or attribute, if the problem concerns only one."""
     message: str
-    """The reason why the value is invalid."""
+    """The reason, and the remedy."""
+    options: tuple[str, ...] = ()
+    """The command's options that may solve the problem, the best one first."""
 
 
-ALL_SKIPPED = Problem("all rows", "1", "every row was skipped; see the warnings, or pass --column NAME=HEADER")
+def choose_column(name: str, header: str = "") -> str:
+    """Return the option that reads a column from a header, or that ignores the column."""
+    return f"--column {name}={header}"
+
+
+def show_option(option: str) -> str:
+    """Return an option as it is typed in a shell."""
+    return shlex.join(option.split(" ", 1))
+
+
+ALL_SKIPPED = Problem("all rows", "", "every row would be skipped; name the columns with --column")
 
 
 class InvalidFileError(InvalidInputError):
     """A file has invalid rows, so nothing was stored. The message groups repeated problems."""
 
     problems: Sequence[Problem] = ()
-    """All invalid values."""
+    """All problems."""
+    options: Sequence[str] = ()
+    """The arguments with which the command imports the file. They are empty if the file must be corrected."""
 
 
-def raise_problems(source: str, problems: list[Problem], warnings: list[str]) -> None:
-    """Raise `InvalidFileError` if there are any problems. The message includes the warnings, which may explain them."""
-    if problems:
-        count = f"{len(problems):,} problem{'s' if len(problems) > 1 else ''}"
-        lines = _group_problems(problems)
-        lines += [f"  warning: {warning}" for warning in warnings]
-        error = InvalidFileError("\n".join([f"{source} has {count}, so nothing was stored:", *lines]), field="path")
-        error.problems = problems
-        raise error
+class RefusalError(Exception):
+    """Carries the problems of one attempt to `refusals.py`, which turns them into an `InvalidFileError`."""
 
-
-def _group_problems(problems: list[Problem]) -> list[str]:
-    """Return one line for each group of problems that differ only in their values."""
-    groups = defaultdict[tuple[str, str], list[Problem]](list)
-    for problem in problems:
-        groups[problem.column, _VALUE.sub("", problem.message)].append(problem)
-    lines: list[str] = []
-    for group in [*groups.values()][:_MAX_GROUPS]:
-        shown = group if len(group) <= _EXAMPLES else group[:1]
-        lines += [f"  {problem.location}, column {problem.column}: {problem.message}" for problem in shown]
-        if len(group) > _EXAMPLES:
-            lines[-1] += f" ({len(group):,} times: {list_locations([problem.location for problem in group])})"
-    if len(groups) > _MAX_GROUPS:
-        lines.append(f"  and {len(groups) - _MAX_GROUPS:,} more kinds of problems; --json lists them all")
-    return lines
+    def __init__(self, source: str, problems: list[Problem], warnings: Sequence[str] = ()) -> None:
+        super().__init__(source)
+        self.source = source
+        self.problems = problems
+        self.warnings = warnings
 
 
 def list_locations(locations: list[str]) -> str:
     """Return the first few locations for a message."""
-    return ", ".join(locations[:_EXAMPLES]) + (", ..." if len(locations) > _EXAMPLES else "")
+    return ", ".join(locations[:EXAMPLES]) + (", ..." if len(locations) > EXAMPLES else "")
 
 
 def unreadable(source: str, cause: str) -> InvalidInputError:

@@ -37,9 +37,9 @@ def add_suffixes(nodes: list[Record]) -> list[str]:
             groups[key].append(node)
     renamed: list[str] = []
     for (mesh, name), group in groups.items():
-        group.sort(key=lambda node: (node.is_lenient, len(node.id or ""), node.id or ""))
+        group.sort(key=lambda node: (len(node.id or ""), node.id or ""))
         candidates = (_add_suffix(name, number) for number in count(2))
-        for node in (node for node in group if node.is_lenient):
+        for node in group:
             node.repeated_name = name
             if node is not group[0]:
                 unique = next(candidate for candidate in candidates if (mesh, candidate) not in taken)

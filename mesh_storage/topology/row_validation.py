@@ -12,19 +12,27 @@ from mesh_storage.topology.records import (
     ALL_SKIPPED,
     ENDS,
     KINDS,
+    LENIENT,
     Problem,
     Record,
     Topology,
-    list_locations,
     unreadable,
 )
 from mesh_storage.topology.repeated_names import add_suffixes
-from mesh_storage.topology.row_conversion import Adjustments, RowConverter
+from mesh_storage.topology.row_conversion import Findings, Flaw, RowConverter
 from mesh_storage.topology.tables import Layout, Options, Table
 
 NodesById = dict[str, Record | None]
 """None marks an id that several nodes have."""
 _AMBIGUOUS_END = "attached {rows} to the first of several nodes with the same name; use ids to choose another"
+_UNDECLARED = Flaw(
+    "there is no node {value}; declare it; --lenient skips the route", "skipped {rows} to undeclared nodes"
+)
+_LOOP = Flaw("the route leads from {value} to itself; --lenient skips it", "skipped {rows} from a node to itself")
+_CONFLICT = Flaw(
+    "an earlier file or sheet gives {value} another value; --lenient stores only one",
+    "chose one of two values for {rows} that an earlier file or sheet lists",
+)
 
 
 class Collector:
@@ -35,35 +43,39 @@ class Collector:
         self.problems: list[Problem] = []
         self.rejected_nodes: set[str] = set()
         """The names of the invalid nodes, whose routes need no further error."""
-        self._options = options or Options()
+        self.options = options or Options()
+        self.unused_address: str | None = None
+        """An ignored header that may supply the missing addresses."""
+        self._repeated_names: set[str] = set()
         self._mappings: list[ColumnMapping] = []
         self._headers: dict[str, None] = {}
         self._ids = defaultdict[str, NodesById](dict)
         self._links: list[tuple[str, Layout, list[Record]]] = []
-        self._adjustments = Adjustments(list)
+        self._findings = Findings(self.problems, is_lenient=self.options.is_lenient)
 
     def add_table(self, source: str, table: Table) -> None:
         """Validate the rows of a table, and record either each row or its problems."""
-        has_lenient_nodes = any(mapping.is_lenient for mapping in self._mappings[-1:])  # GraphML's edges follow them.
-        mapping = ColumnMapping(source, table, self._options, has_lenient_nodes=has_lenient_nodes)
+        mapping = ColumnMapping(source, table, self.options)
+        place = "" if source == self.topology.source else f" of {source}"
+        self.problems += [replace(problem, location=problem.location + place) for problem in mapping.list_problems()]
         self._mappings.append(mapping)
+        self.unused_address = self.unused_address or mapping.find_unused_address()
         self._headers |= dict.fromkeys(table.samples)
         self.topology.warnings += mapping.list_warnings()
         if description := mapping.describe():
             self.topology.mappings.append(description)
-        records = self._convert_rows(source, table, mapping)
+        records = self._convert_rows(source, place, table, mapping)
         if table.kind == "routes":
             self._links.append((source, table.layout, records))
         elif table.kind == "nodes":
             self._add_nodes(records)
             if table.layout is Layout.GRAPHML and source == self.topology.source:
-                self.topology.address_defaults_to_name = mapping.completes_rows
+                self.topology.address_defaults_to_name = mapping.is_lenient
         else:
             self.topology.meshes += records
 
-    def _convert_rows(self, source: str, table: Table, mapping: ColumnMapping) -> list[Record]:
-        converter = RowConverter(table, mapping, self._adjustments)
-        place = "" if source == self.topology.source else f" of {source}"
+    def _convert_rows(self, source: str, place: str, table: Table, mapping: ColumnMapping) -> list[Record]:
+        converter = RowConverter(table, mapping, self._findings, place)
         records: list[Record] = []
         for row in table.rows:
             if isinstance(row, Problem):
@@ -72,7 +84,7 @@ class Collector:
             if not (converted := converter.convert(row._replace(location=row.location + place) if place else row)):
                 continue
             record, problems = converted
-            if table.layout is Layout.GRAPHML and self._options.keeps_extra:
+            if table.layout is Layout.GRAPHML and self.options.keeps_extra:
                 record.extra = {name: value for name, value in row.cells.items() if name not in COLUMNS[table.kind]}
             if table.kind == "nodes" and (node_id := converter.read_id(row)) is not None:
                 _register(self._ids[source], node_id, record)
@@ -80,7 +92,7 @@ class Collector:
             if not problems:
                 records.append(record)
             else:
-                self.problems += [Problem(record.location, name, message) for name, message in problems.items()]
+                self.problems += problems
                 if table.kind == "nodes" and "name" in record.values:
                     self.rejected_nodes.add(record.values["name"])
         return records
@@ -94,21 +106,28 @@ class Collector:
             first = next((node for node in candidates if id(node) not in merged and _can_merge(node, record)), None)
             if first:
                 merged.add(id(first))
+                for column in _list_conflicts(first, record):
+                    self._findings.add_flaw("nodes", record.location, column, _CONFLICT, quoted(record.values["name"]))
                 first.id = first.id or record.id
                 certain = {name: value for name, value in first.values.items() if name in (record.guesses or ())}
                 guesses = {name: value for name, value in (record.guesses or {}).items() if name not in certain}
                 first.guesses = (first.guesses or {}) | guesses
+                first.guessed_headers = (record.guessed_headers or {}) | (first.guessed_headers or {})
                 first.values |= record.values | certain
                 first.labels = (first.labels or {}) | (record.labels or {})
                 record.values = first.values
-                self._adjustments["nodes", "merged {rows} that an earlier file or sheet lists"].append(record.location)
+                self._findings.add_warning(
+                    "nodes", record.location, "merged {rows} that an earlier file or sheet lists"
+                )
             else:
                 self.topology.nodes.append(record)
 
     def finish(self) -> None:
         """Make the names unique and resolve the ends of the links, after all tables have been added."""
         self._check_options_were_used()
-        if renamed := add_suffixes(self.topology.nodes):
+        if not self.options.is_lenient:
+            self._reject_repeated_names()
+        elif renamed := add_suffixes(self.topology.nodes):
             self.topology.warnings.append(
                 f"added a suffix to {count_rows(len(renamed), 'nodes')} whose name was taken: {list_examples(renamed)}"
             )
@@ -118,17 +137,26 @@ class Collector:
                 _register(all_ids, node_id, node)
         for source, layout, records in self._links:
             self._add_links(layout, records, self._ids.get(source, all_ids))
-        for (kind, warning), locations in self._adjustments.items():
-            text = warning.format(rows=count_rows(len(locations), kind))
-            self.topology.warnings.append(f"{text} ({list_locations(locations)})")
+        warnings = self._findings.list_warnings()
+        self.topology.warnings += warnings
         self._ids.clear()
-        if self._adjustments and not (self.problems or any(getattr(self.topology, kind) for kind in KINDS)):
+        if warnings and not (self.problems or any(getattr(self.topology, kind) for kind in KINDS)):
             self.problems.append(ALL_SKIPPED)
+
+    def _reject_repeated_names(self) -> None:
+        unique: dict[tuple[str | None, str], Record] = {}
+        for node in self.topology.nodes:
+            name = node.values["name"]
+            if (first := unique.setdefault((node.values.get("mesh"), name), node)) is not node:
+                message = f"{quoted(name)} is already listed in {first.location}; --lenient adds a suffix such as (2)"
+                self.problems.append(Problem(node.location, "name", message, (LENIENT,)))
+                self._repeated_names.add(name)
+        self.topology.nodes = [*unique.values()]
 
     def _check_options_were_used(self) -> None:
         for flag, wanted, used in (
-            ("--column", self._options.columns, {name for mapping in self._mappings for name in mapping.chosen}),
-            ("--label", self._options.labels, {key for mapping in self._mappings for key in mapping.labels}),
+            ("--column", self.options.columns, {name for mapping in self._mappings for name in mapping.chosen}),
+            ("--label", self.options.labels, {key for mapping in self._mappings for key in mapping.labels}),
         ):
             for name, header in wanted.items():
                 if header and name not in used:
@@ -146,18 +174,17 @@ class Collector:
         for record in records:
             is_ambiguous = any(record.values[end] in repeated for end in ENDS)
             unknown = [end for end in ENDS if record.values[end] not in ids and record.values[end] not in names]
-            if unknown and is_graph and record.is_lenient:
-                self._adjustments["routes", "skipped {rows} to undeclared nodes"].append(record.location)
-            elif unknown and is_graph:
-                message = f"there is no node {quoted(record.values[unknown[0]])}; declare it, or pass --lenient"
-                self.problems.append(Problem(record.location, unknown[0], message))
-            elif all(self._resolve_end(record, end, ids) for end in ENDS):
-                if _is_loop(record.values):
-                    self._adjustments["routes", "skipped {rows} from a node to itself"].append(record.location)
-                else:
-                    self.topology.routes.append(record)
-                    if is_ambiguous:
-                        self._adjustments["routes", _AMBIGUOUS_END].append(record.location)
+            if unknown and is_graph:
+                if (name := record.values[unknown[0]]) not in self.rejected_nodes:
+                    self._findings.add_flaw("routes", record.location, unknown[0], _UNDECLARED, quoted(name))
+            elif not all(self._resolve_end(record, end, ids) for end in ENDS):
+                continue
+            elif not _is_loop(record.values):
+                self.topology.routes.append(record)
+                if is_ambiguous:
+                    self._findings.add_warning("routes", record.location, _AMBIGUOUS_END)
+            elif record.values["source"] not in self._repeated_names:
+                self._findings.add_flaw("routes", record.location, "target", _LOOP, quoted(record.values["source"]))
 
     def _resolve_end(self, route: Record, end: str, ids: NodesById) -> bool:
         """Replace an id with the node's name. Return whether the end is valid."""
@@ -183,7 +210,15 @@ def _list_keys(node: Record) -> list[tuple[str | None, ...]]:
 def _can_merge(first: Record, second: Record) -> bool:
     addresses = {first.values.get("ip_address"), second.values.get("ip_address")} - {None}
     ids = {first.id, second.id} - {None}
-    return (first.is_lenient or second.is_lenient) and len(addresses) <= 1 and len(ids) <= 1
+    return len(addresses) <= 1 and len(ids) <= 1
+
+
+def _list_conflicts(first: Record, second: Record) -> list[str]:
+    """Return the columns in which two rows of one node differ."""
+    columns = [name for name, value in second.values.items() if first.values.get(name, value) != value]
+    labels = first.labels or {}
+    has_other_labels = any(labels.get(key, value) != value for key, value in (second.labels or {}).items())
+    return [*columns, "labels"] if has_other_labels else columns
 
 
 def _register(ids: NodesById, node_id: str, node: Record | None) -> None:

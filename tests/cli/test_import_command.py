@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import json
+import shlex
 
 import pytest
 
@@ -37,7 +39,7 @@ def test_dry_run_shows_the_mapping_and_the_first_changes(pipe, mesh_storage):
 def test_repeated_problems_are_grouped_and_json_lists_them_all(pipe):
     text = "name\n" + "".join(f"n{number}\n" for number in range(100))
     status, _, error = pipe(text, "--format=csv")
-    assert (status, len(error.splitlines()), "100 times: line 2, line 3" in error) == (Exit.FAILED, 2, True)
+    assert (status, len(error.splitlines()), "100 times: line 2, line 3" in error) == (Exit.FAILED, 5, True)
     status, output, _ = pipe(text, "--format=csv", "--json")
     assert (status, output["error"], len(output["problems"])) == (Exit.FAILED, "InvalidFileError", 100)
     assert pipe(text, "--format=csv", "--json", "--lenient")[1]["nodes"]["added"] == 100
@@ -67,3 +69,85 @@ def test_edge_list_without_nodes_names_the_option_that_creates_them(call, mesh_s
     assert (status, "--create-nodes" in error) == (Exit.FAILED, True)
     answers = [call(*command, "--create-nodes", "--json")[1] for _ in range(2)]
     assert [(answer["nodes"]["added"], answer["routes"]["added"]) for answer in answers] == [(3, 2), (0, 0)]
+
+
+GRAPH = {"nodes": [{"name": "a", "ip": "10.0.0.2"}, {"name": "b", "ip": "10.0.0.3"}]}
+LINK = {"source": "a", "target": "b"}
+NODE = '<graphml><graph><node id="n0"><data key="label">a</data>{}</node></graph></graphml>'
+ADDRESS = '<data key="ip_address">10.0.0.2</data>'
+
+
+@pytest.mark.parametrize(
+    ("content", "options"),
+    [
+        ("name,ip_address,prot\na,10.0.0.2,9000", "--column port=prot"),
+        ("name,IP Adress\na,10.0.0.2", "--column 'ip_address=IP Adress'"),
+        ("nmae,ip_address\na,10.0.0.2", "--column name=nmae"),
+        ("name,ip_address,prot\na,10.0.0.2,tcp", "--column port="),
+        ("name,ip_address,prot\na,,1\na,10.0.0.3,2", "--column port=prot --lenient"),
+        ("name,ip_address,labels\na,10.0.0.2,site=ams", "--column labels="),
+        ("name,ip_address\n# a,10.0.0.2", "--lenient"),
+        ("name,ip_address\na,10.0.0.300", "--lenient"),
+        ("name,ip_address,source,target\na,10.0.0.2,x,y", "--column name=name"),
+        ("Name,IP\ngw,10.9.9.9", "--column ip_address=IP"),
+        ("Wing,Host,IP\neast,gw,10.9.9.9", "--column name=Host"),
+        ("Camera,Switch,IP\ncam,gw,10.9.9.9", "--column name=Camera"),
+        ("Host,VM,IP\ngw,web,10.9.9.9", "--column name=VM"),
+        ("Device,Interface,IP\na,eth0,10.0.0.2\na,eth1,10.0.0.3", "--column name=Device --lenient"),
+        ("Device,lan_ip,wan_ip\na,10.0.0.2,10.0.1.2", "--column ip_address=lan_ip"),
+        ("name,Where\na,10.0.0.2", "--column ip_address=Where"),
+        ("name,Gateway\na,10.0.0.2", "--lenient"),
+        ("Hostname,Site\na,ams", "--lenient"),
+        ("Hostname,IP\n,10.0.0.2", "--lenient"),
+        ("Hostname,IP,Status\na,10.0.0.2,0", "--lenient"),
+        ("Hostname,IP\na,10.0.0.2\nb,offline", "--lenient"),
+        ("Id,IP\nroof,10.0.0.2", "--column name=id"),
+        ("From,To,Csot\ngw,a,0.4\ngw,gw,1", "--column cost=Csot --create-nodes --lenient"),
+        (GRAPH | {"links": [LINK | {"target": "c"}]}, "--lenient"),
+        (GRAPH | {"links": [LINK | {"cost": 0.4}]}, "--lenient"),
+        (GRAPH | {"links": [LINK | {"target": "a"}]}, "--lenient"),
+        (GRAPH | {"ruotes": [LINK]}, "--lenient"),
+        (GRAPH | {"printers": [{"name": "c", "ip": "10.0.0.4"}]}, "--lenient"),
+        (GRAPH | {"switches": ["c"]}, "--lenient"),
+        (
+            [{"name": "a", "ip_address": "a", "port": 1}, {"name": "b", "ip_address": "b", "prot": 2}],
+            "--column port=port",
+        ),
+        ('{"nodes": [{"name": "a", "ip_address": "a"}], "nodes": [{"name": "b", "ip_address": "b"}]}', "--lenient"),
+        (NODE.format(""), "--lenient"),
+        (NODE.format(ADDRESS + '<data key="Port">1</data>'), "--column port=Port"),
+    ],
+)
+def test_refusal_names_the_options_that_import_the_file(pipe, mesh_storage, content, options):
+    mesh_storage.nodes.add(Node(name="gw", ip_address="10.0.0.1"))
+    before = topology.export_text(mesh_storage, format="json").text
+    text = content if isinstance(content, str) else json.dumps(content)
+    flags = ["--strict", "--format", {"{": "json", "[": "json", "<": "graphml"}.get(text[0], "csv")]
+    status, _, error = pipe(text, *flags)
+    assert (status, error.splitlines()[-1]) == (Exit.FAILED, f"  command: {options}")
+    assert [*pipe(text, *flags, "--json")[1]["options"]] == shlex.split(options)
+    assert topology.export_text(mesh_storage, format="json").text == before
+    assert pipe(text, *flags, *shlex.split(options))[0] == Exit.OK
+    assert topology.export_text(mesh_storage, format="json").text != before
+
+
+@pytest.mark.usefixtures("mesh_storage")
+def test_refusal_lists_the_problems_that_an_option_reveals(pipe):
+    text = f"name,ip_adress,prot\na,10.0.0.1,1\na,10.0.0.2,2\n{'x' * 256},10.0.0.3,3\n"
+    answer = pipe(text, "--format=csv", "--json")[1]
+    assert [(problem["location"], problem["column"]) for problem in answer["problems"]] == [
+        ("the header", "ip_adress"),
+        ("the header", "prot"),
+        ("line 3", "name"),
+        ("line 4", "name"),
+    ]
+    assert not answer["options"]
+    assert "Python:  columns={'ip_address': 'ip_adress', 'port': 'prot'}, strict=False" in answer["message"]
+
+
+def test_encoding_option_reads_a_code_page(call, mesh_storage, mesh_storage_url, tmp_path):
+    (tmp_path / "a.csv").write_text("name,ip_address\nŁódź,10.0.0.1\n", encoding="cp1250")
+    command = ("import", tmp_path / "a.csv", "--url", mesh_storage_url)
+    assert "--encoding" in call(*command)[2]
+    assert call(*command, "--encoding", "cp1250")[0] == Exit.OK
+    assert [node.name for node in mesh_storage.nodes.list()] == ["Łódź"]

@@ -15,6 +15,12 @@ from tests.topology.import_twice import FILES, REASONS
 VERSIONS = [version for version in RELEASES if version != "0.1.0"]  # That release has no importer.
 
 
+def find_usual_result(case, version):
+    """Return the result of a release that has no entry of its own."""
+    is_before_0_11 = [*map(int, version.split("."))] < [0, 11]
+    return case.get("before", case["now"]) if is_before_0_11 else case["now"]
+
+
 @pytest.mark.heavy
 def test_import_gives_the_frozen_results(mesh_storage, tmp_path):
     assert import_twice.import_twice(mesh_storage, tmp_path) == {text: case["now"] for text, case in FILES.items()}
@@ -26,7 +32,7 @@ def test_release_differs_only_as_recorded(version, mesh_storage_url, tmp_path, t
     release = taken(RELEASES[version][0], tmp_path_factory.mktemp("release"))
     status, output = release.run(mesh_storage_url, import_twice.__file__, tmp_path)
     assert status == 0, output
-    expected = {text: case.get(version, case["now"])[:2] for text, case in FILES.items()}
+    expected = {text: case.get(version, find_usual_result(case, version))[:2] for text, case in FILES.items()}
     assert json.loads(output.splitlines()[-1]) == expected
 
 
@@ -35,8 +41,8 @@ def test_each_difference_has_a_reason():
     for text, case in FILES.items():
         for version in case.keys() - {"now"}:
             *results, reason = case[version]
-            assert version in VERSIONS, text
-            assert results != case["now"], text
+            assert version in {*VERSIONS, "before"}, text
+            assert results != (case["now"] if version == "before" else find_usual_result(case, version)[:2]), text
             used.add(reason)
     assert used == REASONS.keys()
 
@@ -47,7 +53,7 @@ def test_inventory_reads_the_same_in_any_column_order(tmp_path, name, address):
     columns = [(name, "a", "b"), (address, "10.0.0.1", ""), ("Site", "ams", "fra"), ("Port", "1", "2")]
     for order in permutations(columns):
         path.write_text("\n".join(map(",".join, zip(*order, strict=True))))
-        assert [(node.values, node.guesses) for node in topology.read_file(path).nodes] == [
+        assert [(node.values, node.guesses) for node in topology.read_file(path, strict=False).nodes] == [
             ({"name": "a", "ip_address": "10.0.0.1", "port": 1}, None),
             ({"name": "b", "port": 2}, None),
         ], order

@@ -92,7 +92,9 @@ def test_parallel_routes_with_different_columns_are_stable(mesh_storage: MeshSto
 
 
 def test_import_into_a_second_mesh_repeats_the_names_with_a_warning(mesh_storage: MeshStorage) -> None:
-    first, second, again = (topology.import_file(mesh_storage, ABILENE, mesh=name) for name in ("a", "b", "b"))
+    first, second, again = (
+        topology.import_file(mesh_storage, ABILENE, mesh=name, strict=False) for name in ("a", "b", "b")
+    )
     assert (second.nodes, second.routes) == (first.nodes, first.routes) == (Counts(11, 0, 0), Counts(14, 0, 0))
     assert second.warnings[-1].startswith("new nodes share a name with nodes of other meshes: 'Seattle', ")
     assert (again.nodes, again.routes, again.warnings) == (Counts(0, 0, 11), Counts(0, 0, 14), first.warnings)
@@ -103,7 +105,7 @@ def test_export_and_import_keep_nodes_that_share_a_name_apart(
     mesh_storage: MeshStorage, tmp_path: Path, suffixes
 ) -> None:
     for mesh in (None, "a", "b"):
-        topology.import_file(mesh_storage, ABILENE, mesh=mesh)
+        topology.import_file(mesh_storage, ABILENE, mesh=mesh, strict=False)
     before, paths = (
         topology.export_text(mesh_storage, format="json").text,
         [tmp_path / f"all.{each}" for each in suffixes],
@@ -131,14 +133,14 @@ def test_import_without_a_mesh_warns_when_it_may_match_the_wrong_nodes(
 
 
 def test_concurrent_imports_of_one_file_add_each_row_once(mesh_storage: MeshStorage) -> None:
-    results = at_once(3, lambda: topology.import_file(mesh_storage, ABILENE, mesh="abilene"))
+    results = at_once(3, lambda: topology.import_file(mesh_storage, ABILENE, mesh="abilene", strict=False))
     assert sorted(each.routes.added for each in results) == [0, 0, 14]
     assert (mesh_storage.nodes.count(), mesh_storage.routes.count()) == (11, 14)
 
 
-def test_graphml_import_uses_the_name_as_the_address_only_for_a_new_node(mesh_storage: MeshStorage) -> None:
+def test_lenient_import_uses_the_name_as_the_address_only_for_a_new_node(mesh_storage: MeshStorage) -> None:
     mesh_storage.nodes.add(Node(name="Chicago", ip_address="10.0.0.1"))
-    assert topology.import_file(mesh_storage, ABILENE).nodes == Counts(10, 0, 1)
+    assert topology.import_file(mesh_storage, ABILENE, strict=False).nodes == Counts(10, 0, 1)
     assert [mesh_storage.nodes.get_by_name(name).ip_address for name in ("Chicago", "Denver")] == ["10.0.0.1", "Denver"]
 
 
@@ -151,7 +153,7 @@ def test_names_that_exist_in_several_meshes_need_a_mesh(mesh_storage: MeshStorag
     assert load(mesh_storage, tmp_path, topology.export_text(mesh_storage, routes=True).text).routes == Counts(0, 0, 1)
 
 
-TEXTS = st.text("ab7 '\"=+-@,;\t\r\n\\Né€<&", max_size=6) | st.sampled_from(
+TEXTS = st.text("ab7 '\"=+-@,;\t\r\n\\Né€<&#", max_size=6) | st.sampled_from(
     ["\\N", "007", "1e3", "true", "name", "x;=1", "x;'=1"]
 )
 NODES = st.fixed_dictionaries(

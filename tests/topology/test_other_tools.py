@@ -1,9 +1,10 @@
-"""The files of other tools import without options, and importing them again changes nothing."""
+"""The files of other tools import, with gaps only on request, and importing them again changes nothing."""
 
 from __future__ import annotations
 
 import json
 import zipfile
+from functools import partial
 
 import openpyxl
 import pytest
@@ -35,6 +36,11 @@ def load(mesh_storage, tmp_path):
     return run
 
 
+@pytest.fixture
+def load_leniently(load):
+    return partial(load, strict=False)
+
+
 def addresses(storage):
     return {node.name: node.ip_address for node in storage.nodes.list()}
 
@@ -63,7 +69,7 @@ def yed_line(source, target):
     [
         ("Hostname,Site,IP Address\na,x,10.0.0.1/24\nb,x,\nb,y,\n,z,\n", {"a": "10.0.0.1", "b": "b", "b (2)": "b (2)"}),
         ("name,ip_address\na,10.0.0.1/24\n", {"a": "10.0.0.1/24"}),
-        ("Host,Name,IP,Status\nx,a,10.0.0.1,0\n", {"a": "10.0.0.1"}),
+        ("Host,Name,IP,Status\nx,a,10.0.0.1,up\n", {"a": "10.0.0.1"}),
         ("ip,hostname,device\n10.0.0.1,,x\n", {"10.0.0.1": "10.0.0.1"}),
         ("Device,Address,gateway_ip\na,1 Main Street,10.0.0.1\n", {"a": "a"}),
         ("Id,Type\na,Name\n", {"a": "a"}),
@@ -88,7 +94,11 @@ def yed_line(source, target):
     ],
 )
 def test_import_finds_names_and_addresses(load, mesh_storage, content, expected):
-    load(content)
+    needs_leniency = any(name.startswith(address) for name, address in expected.items())
+    if needs_leniency:
+        with pytest.raises(topology.InvalidFileError, match="--lenient"):
+            load(content)
+    load(content, strict=not needs_leniency)
     assert addresses(mesh_storage) == expected
     assert not any(node.labels for node in mesh_storage.nodes.list())
 
@@ -112,7 +122,7 @@ def test_import_finds_names_and_addresses(load, mesh_storage, content, expected)
     ],
 )
 def test_import_finds_the_ends_and_direction_of_links(load, mesh_storage, contents, expected):
-    load(*contents)
+    load(*contents, strict=False)
     assert (links(mesh_storage), mesh_storage.nodes.count()) == ([expected], 2)
 
 
@@ -129,7 +139,7 @@ def test_import_finds_the_ends_and_direction_of_links(load, mesh_storage, conten
         ("name,port\na,1\n", {}, "--lenient"),
         ("Device,Site\na,x\n", {"strict": True}, "required for a new node"),
         (graphml(TWO + '<edge source="a" target="c"/>'), {"strict": True}, "no node 'c'"),
-        ("Device,lan_ip,wan_ip\na,10.0.0.1,10.0.0.2\n", {}, "--column ip_address=HEADER"),
+        ("Device,lan_ip,wan_ip\na,10.0.0.1,10.0.0.2\n", {}, "--column ip_address=lan_ip or --column ip_address=wan_ip"),
         (NODES, {"labels": {"site": "Site"}}, "no column 'Site'"),
         (NODES, {"columns": {"nam": "name"}}, "no column 'nam'"),
         (NODES + "ip_address,name\n10.0.0.3,c\n", {}, "separate files"),
@@ -150,9 +160,9 @@ def test_missing_address_keeps_the_stored_address(load):
     assert load("name,ip_address\na,\n", strict=False).nodes == Counts(0, 0, 1)
 
 
-def test_suffixes_survive_reordering(load):
-    load("Host,IP\na,10.0.0.1\na,10.0.0.2\n")
-    assert load("Host,IP\na,10.0.0.3\na,10.0.0.2\na,10.0.0.1\n").nodes == Counts(1, 0, 2)
+def test_suffixes_survive_reordering(load_leniently):
+    load_leniently("Host,IP\na,10.0.0.1\na,10.0.0.2\n")
+    assert load_leniently("Host,IP\na,10.0.0.3\na,10.0.0.2\na,10.0.0.1\n").nodes == Counts(1, 0, 2)
 
 
 def test_bidirectional_route_matches_from_its_other_end_and_keeps_null(load, mesh_storage):
@@ -184,7 +194,7 @@ def test_import_keeps_what_a_service_writes_after_planning(load, mesh_storage, t
         if done < total:
             at_once(1, write_as_service)
 
-    (tmp_path / "a.csv").write_text("Host,OS,Site\na,bsd,ams\nc,bsd,\n")
+    (tmp_path / "a.csv").write_text("Host,IP,OS,Site\na,,bsd,ams\nc,10.0.0.3,bsd,\n")
     topology.import_file(mesh_storage, tmp_path / "a.csv", labels={"site": "Site"}, progress=after_chunk)
     node = mesh_storage.nodes.get(node_id)
     assert (node.port, node.platform, node.labels) == (1, "bsd", {"role": "gateway", "site": "ams"})
@@ -201,7 +211,7 @@ def test_workbook_supplies_nodes_and_links(mesh_storage, tmp_path):
         for row in rows:
             sheet.append(row)
     workbook.save(tmp_path / "a.xlsx")
-    assert "'VLANs'" in topology.import_file(mesh_storage, tmp_path / "a.xlsx").warnings[0]
+    assert "'VLANs'" in topology.import_file(mesh_storage, tmp_path / "a.xlsx", strict=False).warnings[0]
     assert (addresses(mesh_storage), links(mesh_storage)) == ({"a": "10.0.0.1", "b": "b"}, [("a", "b", False)])
     assert topology.read_file(tmp_path / "a.xlsx", sheet="VLANs").nodes[0].values == {"name": "guests"}
 
@@ -215,37 +225,37 @@ def test_workbook_is_limited_by_its_unpacked_size(tmp_path):
 
 @pytest.mark.parametrize("name", ["ap", "x" * 255], ids=["short", "longest"])
 @pytest.mark.parametrize("remaining", [(2, 3), (3,), (3, 1)])
-def test_suffixes_survive_removed_rows(load, name, remaining):
+def test_suffixes_survive_removed_rows(load_leniently, name, remaining):
     def inventory(numbers):
         return "Host,IP\n" + "".join(f"{name},10.0.0.{number}\n" for number in numbers)
 
-    load(inventory((1, 2, 3)))
-    assert load(inventory(remaining)).nodes == Counts(0, 0, len(remaining))
+    load_leniently(inventory((1, 2, 3)))
+    assert load_leniently(inventory(remaining)).nodes == Counts(0, 0, len(remaining))
 
 
-def test_link_follows_a_node_to_its_stored_suffix(load, mesh_storage):
-    load("Host,IP,mesh\na,10.0.0.1,m\na,10.0.0.2,m\n")
-    load("Host,IP,mesh\na,10.0.0.2,m\nb,10.0.0.3,m\n", "From,To\na,b\n")
+def test_link_follows_a_node_to_its_stored_suffix(load_leniently, mesh_storage):
+    load_leniently("Host,IP,mesh\na,10.0.0.1,m\na,10.0.0.2,m\n")
+    load_leniently("Host,IP,mesh\na,10.0.0.2,m\nb,10.0.0.3,m\n", "From,To\na,b\n")
     assert links(mesh_storage) == [("a (2)", "b", False)]
 
 
-def test_link_to_a_repeated_name_causes_a_warning(load):
-    result = load("Host\na\na\nb\nc\n", "From,To\na,b\nc,a\nb,c\n")
+def test_link_to_a_repeated_name_causes_a_warning(load_leniently):
+    result = load_leniently("Host\na\na\nb\nc\n", "From,To\na,b\nc,a\nb,c\n")
     assert any("attached 2 routes to the first" in warning for warning in result.warnings)
 
 
-def test_nodes_of_several_files_are_merged_only_with_the_same_id(load, mesh_storage):
-    result = load("Id,Label\n1,a\n", "Id,Label\n2,a\n", "Id,Label\n2,a\n", "From,To\n1,2\n")
+def test_nodes_of_several_files_are_merged_only_with_the_same_id(load_leniently, mesh_storage):
+    result = load_leniently("Id,Label\n1,a\n", "Id,Label\n2,a\n", "Id,Label\n2,a\n", "From,To\n1,2\n")
     assert (result.nodes.added, links(mesh_storage)) == (2, [("a", "a (2)", False)])
 
 
-def test_chosen_column_identifies_the_header(load, mesh_storage):
-    load("Asset,Kind,State\nr1,router,ID\nr2,switch,WA\n", columns={"name": "Asset"})
+def test_chosen_column_identifies_the_header(load_leniently, mesh_storage):
+    load_leniently("Asset,Kind,State\nr1,router,ID\nr2,switch,WA\n", columns={"name": "Asset"})
     assert addresses(mesh_storage).keys() == {"r1", "r2"}
 
 
-def test_word_among_ip_addresses_causes_a_warning(load):
-    result = load("Hostname,IP\na,10.0.0.1\nAsset,Where\nb,10.0.0.2\n")
+def test_word_among_ip_addresses_causes_a_warning(load_leniently):
+    result = load_leniently("Hostname,IP\na,10.0.0.1\nAsset,Where\nb,10.0.0.2\n")
     assert result.warnings == ("found a word instead of an IP address for 1 node (line 3)",)
 
 
@@ -270,8 +280,8 @@ def test_labels_of_another_tool_apply_only_on_request(load, mesh_storage, conten
     assert load(content, columns={"labels": "labels"}).nodes == Counts(0, 1, 0)
 
 
-def test_label_joins_a_list(load, mesh_storage):
-    load([{"Host": "a", "tags": ["x", 1.5, True]}], labels={"tags": "tags"})
+def test_label_joins_a_list(load_leniently, mesh_storage):
+    load_leniently([{"Host": "a", "tags": ["x", 1.5, True]}], labels={"tags": "tags"})
     assert mesh_storage.nodes.first().labels == {"tags": "x,1.5,true"}
 
 
@@ -288,3 +298,39 @@ def test_dense_export_fits_its_share_of_the_json_values(load, mesh_storage, monk
     text = topology.export_text(mesh_storage, format="json").text
     monkeypatch.setattr(limits, "MAX_JSON_VALUES", 0)
     assert load(text).nodes == Counts(0, 0, 1)
+
+
+@pytest.mark.parametrize("first", ["hosts", "nodes", "routers"])
+def test_json_lists_of_several_roles_are_all_stored(load, mesh_storage, first):
+    content = {
+        first: [{"id": "h", "name": "desk", "ip": "192.0.2.1"}],
+        "switches": [{"id": "s", "hostname": "cellar", "ip": "192.0.2.2"}],
+        "vlans": [{"id": 7, "name": "guests"}],
+        "links": [{"source": "h", "target": "s"}],
+    }
+    load(content)
+    assert addresses(mesh_storage) == {"desk": "192.0.2.1", "cellar": "192.0.2.2"}
+    assert links(mesh_storage) == [("desk", "cellar", True)]
+
+
+def test_files_are_merged_unless_they_contradict_each_other(load, mesh_storage):
+    load(NODES, "name,port\na,1\n")
+    with pytest.raises(topology.InvalidFileError, match="column port: an earlier file or sheet gives 'a' another"):
+        load("name,port\na,2\n", "name,port\na,3\n")
+    assert mesh_storage.nodes.get_by_name("a").port == 1
+
+
+@pytest.mark.parametrize("file_format", ["csv", "json", "graphml"])
+def test_export_with_suspicious_values_needs_no_option(load, mesh_storage, file_format):
+    values = {"# old": "10.0.0.300", "#x": "gw:80", "#REF!": "n/a", "a (2)": "offline", "a": "10.0.0.1"}
+    mesh_storage.nodes.add_many(Node(name=name, ip_address=address) for name, address in values.items())
+    text = topology.export_text(mesh_storage, format=file_format).text
+    mesh_storage.nodes.delete_many(Node.name != "")
+    load(text)
+    assert addresses(mesh_storage) == values
+
+
+def test_commented_row_of_an_export_is_refused(load, mesh_storage):
+    load(NODES)
+    with pytest.raises(topology.InvalidFileError, match="starts with #"):
+        load(topology.export_text(mesh_storage).text.replace("\nb,", "\n#b,"))

@@ -1,9 +1,10 @@
-"""A guess never changes a stored value or decides what a row is, and a file with our headers is strict."""
+"""A guess never changes a stored value or decides what a row is."""
 
 from __future__ import annotations
 
 import csv
 import json
+from contextlib import suppress
 
 import openpyxl
 import pytest
@@ -50,8 +51,12 @@ def load(mesh_storage, tmp_path):
         [{"name": "gw", "ip_address": "10.0.0.1", "labels": ["x"], "properties": {"port": 22}}],
     ],
 )
-def test_guess_keeps_stored_values_with_a_warning(load, content):
-    result = load(content)
+def test_guess_never_changes_stored_values(load, mesh_storage, content):
+    before = topology.export_text(mesh_storage).text
+    with suppress(topology.InvalidFileError):
+        load(content)
+    assert topology.export_text(mesh_storage).text == before
+    result = load(content, strict=False)
     assert (result.nodes, bool(result.warnings)) == (UNCHANGED, True)
 
 
@@ -71,8 +76,9 @@ def test_certain_column_changes_the_stored_value(load, mesh_storage, content, co
     assert mesh_storage.nodes.first().ip_address == "192.0.2.9"
 
 
-def test_guess_that_the_caller_replaces_is_stored(load, mesh_storage, tmp_path):
-    load("Hostname,public_ip\ngw,192.0.2.9")
+@pytest.mark.usefixtures("load")
+def test_guess_that_the_caller_replaces_is_stored(mesh_storage, tmp_path):
+    (tmp_path / "file.csv").write_text("Hostname,public_ip\ngw,192.0.2.9")
     content = topology.read_file(tmp_path / "file.csv")
     content.nodes[0].values["ip_address"] = "192.0.2.10"
     assert topology.import_topology(mesh_storage, content).nodes == CHANGED
@@ -81,7 +87,10 @@ def test_guess_that_the_caller_replaces_is_stored(load, mesh_storage, tmp_path):
 def test_direction_of_a_stored_route_changes_only_on_request(load):
     load("source,target\ngw,b", create_nodes=True)
     text = "source,target,type\ngw,b,undirected"
-    assert (load(text).routes, load(text, columns={"bidirectional": "type"}).routes) == (UNCHANGED, CHANGED)
+    with pytest.raises(topology.InvalidFileError, match=r"command: --column bidirectional=type$"):
+        load(text)
+    assert load(text, strict=False).routes == UNCHANGED
+    assert load(text, columns={"bidirectional": "type"}).routes == CHANGED
 
 
 @pytest.mark.parametrize(
@@ -92,7 +101,7 @@ def test_direction_of_a_stored_route_changes_only_on_request(load):
         ("name,port,old_ip\ngww,1,192.0.2.9", "csv", "required for a new node"),
         ("source,target,note\ngw,typo,x", "csv", "no node 'typo'"),
         ("VM,Primary IP Address,Host\nweb,192.0.2.9,gw", "csv", "--column name="),
-        ("Host Name,VM Name,IP\ngw,web,192.0.2.9", "csv", "--column name="),
+        ("Host Name,VM Name,IP\ngw,web,192.0.2.9", "csv", "--column 'name=VM Name'"),
         ("Service,Server,IP\nweb,gw,192.0.2.9", "csv", "--column name="),
         ("Device,Interface\ngw,eth0\ngw,eth1", "csv", "--column name="),
         ("Hostname,Instance,IP\ngw,web,192.0.2.9", "csv", "--column name="),
@@ -101,8 +110,8 @@ def test_direction_of_a_stored_route_changes_only_on_request(load):
         ("Device,Neighbor\ngw,b", "csv", "--column source="),
         ("ID,Label,Side A,Side B\n1,c1,gw,b", "csv", "--column source="),
         ("Name,Side A,Side B\nc1,gw,b", "csv", "--column"),
-        ("From,To\nx,y", "csv", "every row was skipped"),
-        ("From,To\ngw,", "csv", "every row was skipped"),
+        ("From,To\nx,y", "csv", "command: --create-nodes"),
+        ("From,To\ngw,", "csv", "every row would be skipped"),
         ("[server]\nweb-1\nweb-2", "txt", "ansible-inventory"),
         ("web-1 ansible_host=192.0.2.1", "txt", "ansible-inventory"),
         ("all:\n  hosts:", "yml", "yq"),
@@ -128,7 +137,8 @@ def test_doubtful_file_is_rejected_with_advice(load, content, suffix, advice):
 )
 def test_graphml_node_is_found_under_either_name(load, node_id, attributes):
     data = "".join(f'<data key="{key}">{value}</data>' for key, value in attributes.items())
-    assert load(f'<graphml><graph><node id="{node_id}">{data}</node></graph></graphml>', "graphml").nodes == UNCHANGED
+    text = f'<graphml><graph><node id="{node_id}">{data}</node></graph></graphml>'
+    assert load(text, "graphml", strict="ip" not in attributes).nodes == UNCHANGED
 
 
 @pytest.mark.parametrize("spell", [str, str.upper, str.title])
@@ -180,7 +190,7 @@ def test_chosen_ends_outrank_a_hostname(load):
 
 def test_advice_for_an_unknown_leading_column_works(load):
     content = "Wing,Host,IP\neast,gw,192.0.2.9"
-    assert any("--column name=HEADER" in warning for warning in load(content).warnings)
+    assert any("--column name=Host" in warning for warning in load(content, strict=False).warnings)
     assert load(content, columns={"name": "Host"}).nodes == CHANGED
 
 
@@ -188,7 +198,7 @@ def test_nested_ends_use_the_ids_of_another_file(tmp_path):
     ends = {"source": {"id": 7, "name": "x"}, "target": {"id": 8, "name": "x"}}
     (tmp_path / "links.json").write_text(json.dumps({"results": [ends]}))
     (tmp_path / "nodes.json").write_text(json.dumps({"results": [*ends.values()]}))
-    [route] = topology.read_file([tmp_path / "links.json", tmp_path / "nodes.json"]).routes
+    [route] = topology.read_file([tmp_path / "links.json", tmp_path / "nodes.json"], strict=False).routes
     assert route.values == {"source": "x", "target": "x (2)"}
 
 
@@ -200,7 +210,10 @@ def test_nested_ends_use_the_ids_of_another_file(tmp_path):
         ([{"name": " office ", "ip_address": "a"}], {}),
         ([{"source": "gw", "target": " office "}], {"create_nodes": True}),
         ("name,ip_address\na,a", {"mesh": " office "}),
-        ('<graphml><graph><node id="a"><data key="mesh"> office </data></node></graph></graphml>', {"suffix": "xml"}),
+        (
+            '<graphml><graph><node id="a"><data key="mesh"> office </data></node></graph></graphml>',
+            {"suffix": "xml", "strict": False},
+        ),
     ],
 )
 def test_padded_name_causes_a_warning(load, content, options):

@@ -19,7 +19,7 @@ EXPECTED = [
     {"name": "gw-2", "ip_address": "10.0.0.2", "port": 9000, "description": ""},
 ]
 SAVED = {
-    **{name: NODES.encode(name) for name in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252")},
+    **{name: NODES.encode(name) for name in ("utf-8", "utf-8-sig", "utf-16")},
     "semicolons": NODES.replace(",", ";").encode(),
     "tabs": NODES.replace(",", "\t").encode("utf-16"),
     "sep line": ("sep=;\r\n" + NODES.replace(",", ";")).encode("utf-8-sig"),
@@ -43,14 +43,35 @@ GRAPH = """<graphml xmlns="http://graphml.graphdrawing.org/xmlns">
     </graph></graphml>"""
 
 
-def read(directory: Path, data: bytes | str, name: str = "file.csv") -> topology.Topology:
+def read(directory: Path, data: bytes | str, name: str = "file.csv", **options) -> topology.Topology:
     (directory / name).write_bytes(data.encode() if isinstance(data, str) else data)
-    return topology.read_file(directory / name)
+    return topology.read_file(directory / name, **options)
 
 
 @pytest.mark.parametrize("name", SAVED)
 def test_csv_variants_give_the_same_nodes(tmp_path: Path, name: str) -> None:
     assert [each.values for each in read(tmp_path, SAVED[name]).nodes] == EXPECTED
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "cp852", "iso-8859-2", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.csv", "name,ip_address\nŁódź,a\n"), ("a.json", '[{"name": "Łódź", "ip_address": "a"}]')]
+)
+def test_other_encoding_must_be_named(tmp_path: Path, name: str, text: str, encoding: str) -> None:
+    with pytest.raises(InvalidInputError, match="--encoding"):
+        read(tmp_path, text.encode(encoding), name)
+    assert read(tmp_path, text.encode(encoding), name, encoding=encoding).nodes[0].values["name"] == "Łódź"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_byte_order_mark_overrides_the_encoding(tmp_path: Path, encoding: str) -> None:
+    assert [node.values for node in read(tmp_path, NODES.encode(encoding), encoding="cp1252").nodes] == EXPECTED
+
+
+@pytest.mark.parametrize("encoding", ["klingon", "base64"])
+def test_unknown_encoding_is_rejected(tmp_path: Path, encoding: str) -> None:
+    with pytest.raises(InvalidInputError, match=f"no encoding '{encoding}'"):
+        read(tmp_path, NODES, encoding=encoding)
 
 
 @pytest.mark.parametrize(
@@ -67,10 +88,11 @@ def test_numbers_follow_the_decimal_mark_of_the_file(tmp_path: Path, rows: str, 
 
 
 def test_all_invalid_values_are_reported_with_line_and_column(tmp_path: Path) -> None:
-    rows = 'Title\nname,ip_address,port,prot\n"two\nlines",a,1\n,b,70000\n\nc,,8.5\nd,e,"8,443"\nf,g,1,2,3\n'
-    with pytest.raises(topology.InvalidFileError, match="nearest known column is 'port'") as raised:
+    rows = 'Title\nname,ip_address,port,platfrom\n"two\nlines",a,1,bsd\n,b,70000\n\nc,,8.5\nd,e,"8,443"\nf,g,1,2,3\n'
+    with pytest.raises(topology.InvalidFileError, match="nearest known column is 'platform'") as raised:
         read(tmp_path, rows)
     assert [(each.location, each.column) for each in raised.value.problems] == [
+        ("the header", "platfrom"),
         ("line 5", "name"),
         ("line 5", "port"),
         ("line 7", "ip_address"),
@@ -88,7 +110,8 @@ def test_all_invalid_values_are_reported_with_line_and_column(tmp_path: Path) ->
         ("a.csv", b"name,ip_address,source,target\n", "both nodes"),
         ("a.csv", b"name,ip_address,IP Address\n", "two columns for ip_address"),
         ("a.csv", b'name,ip_address\na,b\n"c,d\ne,f\n', "line 3 .* quotation mark"),
-        ("a.csv", "name\nü\n".encode() + "ü\n".encode("cp1252"), "line 3 .* mixed encoding"),
+        ("a.csv", "name\nü\n".encode() + "ü\n".encode("cp1252"), "line 3 is not valid utf-8; .* --encoding"),
+        ("a.csv", NODES.replace("ü", "u").replace("€", "").encode("utf-16-le"), "--encoding utf-16-le"),
         ("a.csv", b"PK\x03\x04", "workbook"),
         ("a.csv", b"source;target;cost\na;b;1,000\n", "ambiguous"),
         ("a.csv", b"source\ttarget\tbandwidth_mbps\na\tb\t10.000\n", "ambiguous"),
@@ -129,7 +152,7 @@ def test_missing_and_oversized_files_are_rejected(tmp_path: Path) -> None:
 
 
 def test_graphml_keeps_duplicate_labels_and_parallel_links_and_skips_a_loop(tmp_path: Path) -> None:
-    content = read(tmp_path, GRAPH, "a.graphml")
+    content = read(tmp_path, GRAPH, "a.graphml", strict=False)
     assert [each.values["name"] for each in content.nodes] == ["A", "A (3)", "A (2)", "3"]
     assert [tuple(map(each.values.get, ("source", "target", "bidirectional"))) for each in content.routes] == [
         ("A (3)", "A", True),
@@ -143,7 +166,7 @@ def test_graphml_reads_key_defaults_and_label_attributes(tmp_path: Path) -> None
     graph = """<graphml xmlns:y="y"><key id="p" for="node" attr.name="port" attr.type="int"><default>7</default></key>
         <graph><node id="0"><data key="d"><y:Label Text="gw"/></data></node>
         <node id="1"><data key="p">8</data></node></graph></graphml>"""
-    nodes = read(tmp_path, graph, "a.graphml").nodes
+    nodes = read(tmp_path, graph, "a.graphml", strict=False).nodes
     assert [(node.values["name"], node.values["port"]) for node in nodes] == [("gw", 7), ("1", 8)]
 
 
@@ -197,7 +220,7 @@ def test_workbook_cell_limit_counts_all_sheets(tmp_path: Path, monkeypatch: pyte
 
 
 def test_error_counts_the_kinds_of_problems_that_it_omits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mesh_storage.topology.records._MAX_GROUPS", 1)
+    monkeypatch.setattr("mesh_storage.topology.refusals._MAX_GROUPS", 1)
     with pytest.raises(topology.InvalidFileError, match="and 2 more kinds of problems"):
         read(tmp_path, "source,target,bidirectional,cost,latency_ms\na,b,maybe,1,1\na,c,true,x,1\na,d,true,1,x\n")
 
@@ -208,10 +231,12 @@ def test_labels_column_is_read_despite_unknown_columns(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "warns"),
+    ("text", "is_refused"),
     [
         ("name,ip_address\na,192.0.2.1\n# b,192.0.2.2\n", True),
         ("name,ip_address\na,192.0.2.1\n  #b,192.0.2.2\n", True),
+        ('"name","ip_address"\n"a","192.0.2.1"\n"# b","192.0.2.2"\n', True),
+        ('name,ip_address\na,192.0.2.1\n"# b",192.0.2.2\n', False),
         ("no,name,ip_address\n1,a,192.0.2.1\n#2,b,192.0.2.2\n", True),
         ("name,ip_address\na,192.0.2.1\n#1 pump,192.0.2.2\n", False),
         ("no,name,ip_address\n#1,a,192.0.2.1\n#2,b,192.0.2.2\n", False),
@@ -219,8 +244,11 @@ def test_labels_column_is_read_despite_unknown_columns(tmp_path: Path) -> None:
         ("site,name,ip_address\nnorth,a,192.0.2.1\n#N/A,b,192.0.2.2\n", False),
     ],
 )
-def test_commented_row_is_imported_with_a_warning(storage, tmp_path, text, warns):
+def test_commented_row_is_imported_only_on_request(storage, tmp_path, text, is_refused):
     path = tmp_path / "nodes.csv"
     path.write_text(text)
-    warnings = topology.import_file(storage, path).warnings
-    assert (storage.nodes.count(), any("leading #" in warning for warning in warnings)) == (2, warns)
+    if is_refused:
+        with pytest.raises(topology.InvalidFileError, match="line 3: the row starts with #"):
+            topology.import_file(storage, path)
+    warnings = topology.import_file(storage, path, strict=not is_refused).warnings
+    assert (storage.nodes.count(), any("leading #" in warning for warning in warnings)) == (2, is_refused)

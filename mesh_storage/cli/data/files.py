@@ -55,12 +55,14 @@ def import_file(options: argparse.Namespace, storage: MeshStorage) -> Answer:
                 strict=options.strict,
                 sheet=options.sheet,
                 create_nodes=options.create_nodes,
+                encoding=options.encoding,
             )
     except topology.InvalidFileError as error:
         if not options.json:
             raise
         problems = [asdict(problem) for problem in error.problems]
-        return Exit.FAILED, {"error": type(error).__name__, "message": str(error), "problems": problems}, None
+        failure = {"error": type(error).__name__, "message": str(error), "problems": problems, "options": error.options}
+        return Exit.FAILED, failure, None
     warn(options, *result.warnings)
     fields = {"dry_run": options.dry_run} | asdict(result)
     lines = [

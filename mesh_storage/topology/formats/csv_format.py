@@ -32,8 +32,13 @@ _ESCAPED = re.compile(_INNER_FORMULA.format("'"))
 def read(text: str, file: Topology, options: Options) -> Table:
     """Return the nodes or the routes of a CSV file."""
     lines = io.StringIO(text, newline="")
-    header = _find_header(file, [line[:_MAX_HEADER_LENGTH] for line in islice(lines, grids.HEADER_LINES)], options)
-    return grids.build_table(file.source, header, lambda: _read_lines(file.source, lines, header), options)
+    start = [line[:_MAX_HEADER_LENGTH] for line in islice(lines, grids.HEADER_LINES)]
+    header = _find_header(file, start, options)
+    table = grids.build_table(file.source, header, lambda: _read_lines(file.source, lines, header), options)
+    if '"#' in text and not start[header.line - 1].startswith('"'):  # Some programs put every cell in quotes.
+        lines.seek(0)
+        table.quoted_rows = frozenset(f"line {number}" for number, line in enumerate(lines, 1) if line.startswith('"#'))
+    return table
 
 
 def _find_header(file: Topology, lines: list[str], options: Options) -> grids.Header:
@@ -122,5 +127,9 @@ def write(kind: Kind, records: list[Record]) -> str:
     output = io.StringIO(newline="")
     writer = csv.writer(output)
     writer.writerow(column.name for column in columns)
-    writer.writerows([_cell(column, record.values.get(column.name)) for column in columns] for record in records)
+    quoting_writer = csv.writer(output, quoting=csv.QUOTE_ALL)
+    for record in records:
+        cells = [_cell(column, record.values.get(column.name)) for column in columns]
+        # Without quotes, an import would refuse the row as commented out.
+        (quoting_writer if cells[0].startswith("#") else writer).writerow(cells)
     return output.getvalue()

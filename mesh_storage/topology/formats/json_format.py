@@ -9,10 +9,20 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, cast
 
-from mesh_storage.topology.columns import list_examples, normalized
-from mesh_storage.topology.grids import find_column, parse_header
+from mesh_storage.topology.columns import list_examples, normalized, quoted
+from mesh_storage.topology.grids import find_column, is_complete, parse_header
 from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_value_count
-from mesh_storage.topology.records import CONVERT, CONVERT_TEXT, ENDS, KINDS, Kind, Problem, Topology, unreadable
+from mesh_storage.topology.records import (
+    CONVERT,
+    CONVERT_TEXT,
+    ENDS,
+    KINDS,
+    LENIENT,
+    Kind,
+    Problem,
+    Topology,
+    unreadable,
+)
 from mesh_storage.topology.synonyms import COMMON_VALUES
 from mesh_storage.topology.tables import SAMPLE_SIZE, Layout, Options, Row, Table, drain, sample_columns
 
@@ -26,6 +36,8 @@ _LISTS: dict[Kind, tuple[str, ...]] = {
     "nodes": ("nodes", "devices", "vertices", "hosts", "machines", *_RESULTS),
     "routes": ("routes", "links", "edges", "connections"),
 }
+_ROLES = frozenset({"switches", "routers", "gateways", "firewalls", "servers", "accesspoints"})
+"""The keys under which some files list a part of their nodes."""
 _ITEM_WRAPPERS = ("data", "properties", "attributes", "nodeinfo", "network")
 _WRAPPERS = (*_ITEM_WRAPPERS, "elements", "graph", "topology", "zabbix_export")
 """The keys of objects whose members are read as members of the enclosing object."""
@@ -35,38 +47,84 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     """Yield the tables of a JSON file. A list at the top level contains either nodes or routes."""
     # A list or an object needs the memory of two values.
     check_value_count(file.source, "JSON", sum(map(_STRING.sub("", text).count, ",[[{{")), len(text))
-    document = _parse(text, file.source, options)
+    repeated: dict[str, None] = {}
+    document = _parse(text, file.source, options, repeated)
     del text
     keys = _find_lists(document, file.source, options)
+    further = _find_further_lists(document, keys, options)
     is_foreign = any(kind != key for kind, key in keys.items())
     is_node_link = keys.get("routes", "routes") != "routes" and keys["routes"].lower() in _LISTS["routes"]
     is_graph = is_node_link and "nodes" in keys
-    unused = [key for key in document if key not in keys.values() and (not is_foreign or _has_objects(document[key]))]
-    if unused:
+    unused = {key: value for key, value in document.items() if key not in keys.values() and key not in further}
+    problems = [] if options.is_lenient else _list_losses(unused, repeated, options)
+    if ignored := [key for key, value in unused.items() if not is_foreign or _has_objects(value)]:
         advice = "" if is_foreign else f"; {_SHAPE}"
-        file.warnings.append(f"unknown keys are ignored: {list_examples(unused, 20)}{advice}")
+        file.warnings.append(f"unknown keys are ignored: {list_examples(ignored, 20)}{advice}")
     bidirectional = document.get("directed") is not True if is_node_link else None
     layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
     layouts = {"nodes": Layout.NODE_LINK} if is_foreign and "routes" in keys else {}
     layouts |= {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
     # Under other keys, earlier releases used the ids, and may have stored them as the names of nodes.
     by_name = keys.get("routes", "").lower() in _RESULTS and not options.has_several_files
-    rows: dict[Kind, list[Row | Problem]] = {
-        kind: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional, by_name=by_name)]
-        for kind, key in keys.items()
+    kinds: dict[str, Kind] = {key: kind for kind, key in keys.items()}
+    kinds.update(further)
+    rows = {
+        key: [*_read_rows(key, document.pop(key), layout, bidirectional=bidirectional, by_name=by_name)]
+        for key in kinds
     }
-    if is_graph:
-        _resolve_positions(rows["nodes"], rows["routes"])
-    for kind, items in rows.items():
+    if is_graph and not further:
+        _resolve_positions(rows[keys["nodes"]], rows[keys["routes"]])
+    next(iter(rows.values())).extend(problems)
+    for key, items in rows.items():
         if len(samples := sample_columns(items)) > MAX_JSON_COLUMNS:
             raise unreadable(file.source, f"the items have more than {MAX_JSON_COLUMNS:,} different keys; remove some")
-        is_response = keys[kind].lower() not in {*_LISTS[kind]} - {*_RESULTS}
+        kind = kinds[key]
+        is_response = key.lower() not in {*_LISTS[kind]} - {*_RESULTS}
         yield Table(kind, samples, drain(items), layout=layouts.get(kind, layout), is_response=is_response)
 
 
-def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
+def _find_further_lists(document: dict[str, Any], keys: dict[Kind, str], options: Options) -> dict[str, Kind]:
+    """Return the other lists whose key and items both show that they are nodes, such as `switches` next to `hosts`."""
+    return {
+        key: "nodes"
+        for key, items in document.items()
+        if key not in keys.values() and normalized(key) in _ROLES and _has_objects(items)
+        if any(_find_item_kind(item, options, expects_nodes=True) == "nodes" for item in _sample_items(items))
+    }
+
+
+def _list_losses(unused: dict[str, Any], repeated: dict[str, None], options: Options) -> list[Problem]:
+    """Return a problem for each part of the file that seems to describe the network, but would not be stored."""
+    messages = dict.fromkeys(repeated, "an object has this key twice; remove one; --lenient reads only the last")
+    known = {*_ROLES, *_LISTS["meshes"], *_LISTS["nodes"], *_LISTS["routes"]} - {*_RESULTS}
+    for key, items in unused.items():
+        is_list = bool(items) and (isinstance(items, list) or _has_objects(items))
+        headers = (parse_header(0, [*_unwrap({**item})], options) for item in _sample_items(items) if is_list)
+        if is_list and (normalized(key) in known or any(header and is_complete(header) for header in headers)):
+            remedy = "move its items into the list that is imported, as objects; --lenient ignores it"
+            messages[key] = f"this list seems to describe the network, but is not imported; {remedy}"
+    return [Problem(f"key {quoted(key)}", "", message, (LENIENT,)) for key, message in messages.items()]
+
+
+def _sample_items(items: Any) -> Iterator[dict[str, Any]]:
+    values = cast("list[object]", items) if isinstance(items, list) else _as_object(items).values()
+    return map(_as_object, islice(values, SAMPLE_SIZE))
+
+
+def _parse(text: str, source: str, options: Options, repeated: dict[str, None]) -> dict[str, Any]:
+    """Return the file's top-level object. Add the keys to `repeated` whose first value a second one replaces."""
+
+    def build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        members = dict(pairs)
+        if len(members) < len(pairs):
+            for key, value in pairs:
+                is_read = isinstance(value, (dict, list)) or any(find_column(kind, key) for kind in KINDS)
+                if is_read and members[key] != value:
+                    repeated[key] = None
+        return members
+
     try:
-        document: Any = json.loads(text, parse_float=Decimal)
+        document: Any = json.loads(text, parse_float=Decimal, object_pairs_hook=build_object)
     except (ValueError, ArithmeticError, RecursionError) as error:
         advice = "" if re.match(r"[\s\[]*{", text) else f"; {CONVERT_TEXT}"
         raise unreadable(source, f"the file is not valid JSON: {error}{advice}") from None
@@ -80,7 +138,7 @@ def _parse(text: str, source: str, options: Options) -> dict[str, Any]:
 
 def _find_kind(items: Any, options: Options, *, expects_nodes: bool = False) -> Kind:
     """Return the kind that most of the first items describe, because any one of them may lack a key."""
-    first = map(_as_object, islice(_as_object(items).values() or items, SAMPLE_SIZE))
+    first = _sample_items(items)
     kinds = [kind for item in first if (kind := _find_item_kind(item, options, expects_nodes=expects_nodes))]
     return "routes" if kinds and kinds.count("routes") >= kinds.count("nodes") else "nodes"
 
@@ -108,6 +166,9 @@ def _find_lists(document: dict[str, Any], source: str, options: Options) -> dict
                 keys.setdefault(kind, key)
             elif key == kind:
                 raise unreadable(source, _SHAPE)
+    if keys:
+        for key in _find_further_lists(document, keys, options):
+            keys.setdefault("nodes", key)
     key = keys.get("nodes", "")
     has_chosen_ends = keys.keys() == {"nodes"} and any(map(options.columns.get, ENDS))
     may_link = key.lower() in _RESULTS or has_chosen_ends

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import io
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from importlib import import_module
+from itertools import chain
 from typing import Any
 from zipfile import ZipFile
 
@@ -16,11 +17,13 @@ from mesh_storage.topology import grids
 from mesh_storage.topology.columns import list_examples, quoted
 from mesh_storage.topology.formats import csv_format
 from mesh_storage.topology.limits import SizeBudget
-from mesh_storage.topology.records import Topology, unreadable
-from mesh_storage.topology.tables import EMPTY, Options, Table, is_blank
+from mesh_storage.topology.records import LENIENT, Problem, Topology, unreadable
+from mesh_storage.topology.tables import EMPTY, BrokenCell, Options, Table, is_blank
 
 _USUAL_TITLES = ("nodes", "devices", "hosts", "inventory", "links", "edges", "routes")
-_FORMULA_ERRORS = ("#N/A", "#REF!", "#VALUE!", "#NAME?", "#DIV/0!")
+_UNCALCULATED = BrokenCell("the formula has no stored result")
+_STORED_EMPTY = object()
+"""Stands for a cell that is in the file but has no value, because it has only a style or only a formula."""
 _LAST_ROW = 2**20
 _MAX_CELLS = 20_000_000
 """The gaps between cells take no space in the file, but they do in memory."""
@@ -37,11 +40,35 @@ def read(data: bytes, file: Topology, options: Options, budget: SizeBudget) -> I
     chosen = {title: header for title, header in headers.items() if {*header.cells, ""} == best[header.kind]}
     if ignored := [title for title in sheets if title not in chosen]:
         file.warnings.append(f"these sheets are ignored: {list_examples(ignored, 20)}; to read one, pass --sheet NAME")
+    problems = [] if options.is_lenient else _list_losses(sheets, headers, chosen)
     for title, header in chosen.items():
         source = file.source if len(sheets) == 1 else f"{file.source}, sheet {quoted(title)}"
         grids.check_title(file, header, [(line, cells) for line, cells in sheets[title] if line < header.line], options)
         below = [(line, cells) for line, cells in sheets[title] if line > header.line]
-        yield source, grids.build_table(source, header, below.copy, options)
+        table = grids.build_table(source, header, below.copy, options)
+        table.has_broken_cells = any(isinstance(cell, BrokenCell) for _, cells in below for cell in cells)
+        table.rows = chain(problems, table.rows)
+        problems = []
+        yield source, table
+
+
+def _list_losses(
+    sheets: dict[str, list[grids.Line]], headers: dict[str, grids.Header], chosen: dict[str, grids.Header]
+) -> list[Problem]:
+    """Return a problem for each sheet of nodes or routes that is not read, and for each unreadable header."""
+    problems: list[Problem] = []
+    for title, header in headers.items():
+        location = f"sheet {quoted(title)}"
+        if title in chosen:
+            for position, cell in enumerate(dict(sheets[title])[header.line], 1):
+                if isinstance(cell, BrokenCell):
+                    message = f"in the header, {cell.problem}; correct the cell; --lenient ignores the column"
+                    problems.append(Problem(location, str(position), message, (LENIENT,)))
+        elif grids.is_complete(header) and sheets[title][-1][0] > header.line:
+            remedy = "give the sheets the same headers, or import each with --sheet; --lenient ignores this one"
+            message = f"the sheet also lists {header.kind}, but under other headers; {remedy}"
+            problems.append(Problem(location, "", message, (LENIENT,)))
+    return problems
 
 
 def _find_header(lines: list[grids.Line], options: Options) -> grids.Header | None:
@@ -59,16 +86,39 @@ def _load_sheets(data: bytes, source: str, wanted: str | None, budget: SizeBudge
     try:
         with ZipFile(io.BytesIO(data)) as archive:  # zipfile never unpacks more than a member's declared size.
             budget.spend(source, "xlsx", max(0, sum(member.file_size for member in archive.infolist()) - len(data)))
-        with (
-            warnings.catch_warnings(action="ignore"),
-            closing(openpyxl.load_workbook(io.BytesIO(data), read_only=True, data_only=True)) as workbook,
-        ):
-            return _read_sheets(workbook, source, wanted)
+        with warnings.catch_warnings(action="ignore"):
+            with closing(_open_values(data)) as workbook:
+                sheets = _read_sheets(workbook, source, wanted)
+            if any(cell is _STORED_EMPTY for lines in sheets.values() for _, cells in lines for cell in cells):
+                # openpyxl reads either the results or the formulas.
+                with closing(openpyxl.load_workbook(io.BytesIO(data), read_only=True)) as workbook:
+                    sheets = {title: _mark_formulas(workbook[title], lines) for title, lines in sheets.items()}
+        return {title: lines for title, lines in sheets.items() if lines}
     except (InvalidInputError, MemoryError):
         raise
     except Exception as error:  # noqa: BLE001 - openpyxl raises many types for a damaged file
         cause = f"the file is not a valid workbook ({error}); save it as .xlsx without a password, or as CSV"
         raise unreadable(source, cause) from None
+
+
+def _open_values(data: bytes) -> Any:
+    """Open a workbook like `load_workbook`, but keep the escapes of its shared strings."""
+    reader = import_module("openpyxl.reader.excel").ExcelReader(io.BytesIO(data), read_only=True, data_only=True)
+    constants = import_module("openpyxl.xml.constants")
+    text_class = import_module("openpyxl.cell.text").Text
+
+    def read_strings() -> None:
+        # openpyxl's method removes `x005F_`, which turns the literal text `_x0041_` into the escape of `A`.
+        if part := reader.package.find(constants.SHARED_STRINGS):
+            with reader.archive.open(part.PartName[1:]) as stream:
+                for _, element in import_module("openpyxl.xml.functions").iterparse(stream):
+                    if element.tag == f"{{{constants.SHEET_MAIN_NS}}}si":
+                        reader.shared_strings.append(text_class.from_tree(element).content)
+                        element.clear()
+
+    reader.read_strings = read_strings
+    reader.read()
+    return reader.wb
 
 
 def _read_sheets(workbook: Any, source: str, wanted: str | None) -> dict[str, list[grids.Line]]:
@@ -77,21 +127,42 @@ def _read_sheets(workbook: Any, source: str, wanted: str | None) -> dict[str, li
         raise unreadable(source, f"there is no sheet {quoted(wanted)}; the sheets are {titles}")
     sheets: dict[str, list[grids.Line]] = {}
     cell_count = 0
+    gap = import_module("openpyxl.cell.read_only").EMPTY_CELL
+    unescape = import_module("openpyxl.utils.escape").unescape
     for sheet in workbook.worksheets:
         if sheet.title == wanted or (wanted is None and sheet.sheet_state == "visible"):
             sheet.reset_dimensions()  # Some programs declare a wrong size.
-            for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
-                cell_count += len(values)
+            for number, row in enumerate(sheet.iter_rows(), 1):
+                cell_count += len(row)
                 if cell_count > _MAX_CELLS or number > _LAST_ROW:
                     raise unreadable(source, "the workbook has too many cells; save the sheet as CSV")
-                if not all(map(is_blank, values)):
-                    sheets.setdefault(sheet.title, []).append((number, [*map(_convert_cell, values)]))
+                cells = [EMPTY if cell is gap else _convert_cell(cell, unescape) for cell in row]
+                if not all(map(is_blank, cells)):
+                    sheets.setdefault(sheet.title, []).append((number, cells))
     return sheets
 
 
-def _convert_cell(value: Any) -> Any:
-    if is_blank(value) or value in _FORMULA_ERRORS:
-        return EMPTY
+def _mark_formulas(sheet: Any, lines: list[grids.Line]) -> list[grids.Line]:
+    """Decide for each stored empty cell whether it has a formula, and return the lines that are not blank."""
+    by_number = dict(lines)
+    sheet.reset_dimensions()
+    for number, row in enumerate(sheet.iter_rows(), 1):
+        cells = by_number.get(number, [])
+        for position, cell in enumerate(cells):
+            if cell is _STORED_EMPTY:
+                cells[position] = _UNCALCULATED if row[position].data_type == "f" else EMPTY
+    return [(number, cells) for number, cells in lines if not all(map(is_blank, cells))]
+
+
+def _convert_cell(cell: Any, unescape: Callable[[str], str]) -> Any:
+    value = cell.value
+    if cell.data_type == "e":
+        return BrokenCell(f"the cell has the error {quoted(value)}")
+    if value is None:  # The type `str` means that a formula has resulted in an empty text.
+        return EMPTY if cell.data_type == "str" else _STORED_EMPTY
     if isinstance(value, float):
         return int(value) if value.is_integer() else value
-    return csv_format.parse_cell(str(value))
+    text = str(value)
+    if "_x" in text:  # An escape is a UTF-16 code unit, so two of them may form one character.
+        text = unescape(text).encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
+    return csv_format.parse_cell(text)
