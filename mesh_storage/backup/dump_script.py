@@ -14,17 +14,24 @@ _QUOTED = rb'"(?:[^"]|"")*"'
 _IDENTIFIER = rb"(?:%s|\w+)" % _QUOTED
 _TABLE = rb"%s\.%s" % (_IDENTIFIER, _IDENTIFIER)
 
-_HEADER = re.compile(rb"-- Name: (.*); Type: ([A-Z ]+); ")
-_VERBOSE_HEADER = re.compile(rb"(?m)^--\n-- TOC entry \d+ \(class (\d+) OID (\d+)\)\n(?:-- .*\n)*--\n")
-_COPY = re.compile(rb"COPY (%s) \((.*)\) FROM stdin;$" % _TABLE)
+OPTIONS = ("--verbose", "--no-tablespaces", "--file=-")
+"""The options of pg_restore for a script that `read_entries` understands."""
+_START = re.compile(rb"-- TOC entry (\d+) \(class (\d+) OID (\d+)\)$")
+_HEADER = re.compile(rb"-- (?:Data for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: (.*)")
+_COPY = re.compile(rb"COPY (%s) (\(.*\)|) FROM stdin;$" % _TABLE)
 _QUOTED_OR_COMMENT = re.compile(rb"--[^\n]*|(%s)|'(?:[^']|'')*'" % _QUOTED)
 """Matches SQL comments, quoted identifiers and string literals, which can contain arbitrary text."""
 _COLUMN_OPTIONS = re.compile(rb"(?m)^ALTER .*? ALTER COLUMN .*? SET \(([^()]+)\)")
 
-CREATE_RELATION = re.compile(rb"(?m)^CREATE (?:UNLOGGED )?(?:TABLE|SEQUENCE) (%s)" % _TABLE)
-CREATE_POLICY = re.compile(rb"(?m)^CREATE POLICY %s ON (%s)( AS RESTRICTIVE|)" % (_IDENTIFIER, _TABLE))
-ADD_FOREIGN_KEY = re.compile(rb"ADD CONSTRAINT (%s) FOREIGN KEY" % _IDENTIFIER)
-SET_ROW_SECURITY = re.compile(rb"(?m)^ALTER TABLE (?:ONLY )?(%s) (ENABLE|FORCE) ROW LEVEL SECURITY;$" % _TABLE)
+CREATE_POLICY = re.compile(
+    rb"(?m)^CREATE POLICY %s ON (%s)( AS RESTRICTIVE|)(?: FOR \w+)?(?: TO )?((?:%s(?:, )?)*)"
+    % (_IDENTIFIER, _TABLE, _IDENTIFIER)
+)
+CHECK = re.compile(rb"(?ms)^    CONSTRAINT (%s) CHECK .*?(?=,\n    CONSTRAINT |\n\)(?:;|\n[A-Z]))" % _IDENTIFIER)
+FORCE_ROW_SECURITY = re.compile(rb"(?m)^ALTER TABLE (?:ONLY )?(%s) FORCE ROW LEVEL SECURITY;$" % _TABLE)
+REVOKE_FROM_PUBLIC = re.compile(rb"(?m)^REVOKE .* FROM PUBLIC;$")
+SET_OWNER = re.compile(rb"(?m)^ALTER (.*) OWNER TO %s;$(?=(?:\n(?:--.*|SET .*)?)*\Z)" % _IDENTIFIER)
+"""Matches the last statement of an entry, but no line of a function's body."""
 SET_LZ4 = re.compile(rb"(?m)^ALTER TABLE ONLY %s ALTER COLUMN %s SET COMPRESSION lz4;$" % (_TABLE, _IDENTIFIER))
 SET_PARAMETER = re.compile(rb"(?m)^SET (\w+) = .*")
 
@@ -35,18 +42,25 @@ class Entry(NamedTuple):
     name: str
     kind: str
     sql: bytes
+    namespace: str = "-"
+    owner: str = ""
+    id: int = 0
+    catalog: int = 0
+    """The OID of the system catalog in which the object has the OID `oid`, or 0 for a comment, a grant or rows."""
+    oid: int = 0
+    dependencies: tuple[int, ...] = ()
+
+    @property
+    def description(self) -> str:
+        return f"the backup's {self.kind.lower()} {self.name}" if self.kind else "the backup"
 
     def find(self, statement: re.Pattern[bytes]) -> list[list[str]]:
         """Return the variable parts of each matching statement."""
         return [[part.decode(errors="replace") for part in match.groups()] for match in statement.finditer(self.sql)]
 
-    def mentions(self, table: str) -> bool:
-        """Return whether the statements contain a qualified name."""
-        return re.search(rb'(?<![\w."])%s(?![\w"])' % re.escape(table.encode()), self.sql) is not None
-
 
 class TableData(NamedTuple):
-    """The rows of one table. `table` and `columns` are SQL."""
+    """The rows of one table. `table` and the parenthesized `columns` are SQL."""
 
     table: str
     columns: str
@@ -60,26 +74,37 @@ class TableData(NamedTuple):
 
 def read_entries(script: Iterator[bytes]) -> Iterator[Entry | TableData]:
     """Yield the parts of pg_restore's script. Rows that the caller does not read are skipped."""
-    name = kind = ""
+    entry = Entry("", "", b"")
     lines: list[bytes] = []
     for line in script:
-        if header := _HEADER.match(line):
-            yield Entry(name, kind, b"".join(lines))
-            name, kind = (part.decode(errors="replace") for part in header.groups())
-            lines = [line]
-        elif line.startswith(b"COPY ") and line.endswith(b" FROM stdin;\n"):
-            yield Entry(name, kind, b"".join(lines))
-            name = kind = ""
+        if start := _START.match(line):
+            yield entry._replace(sql=b"".join(lines))
+            entry = _read_header(script, *map(int, start.groups()))
             lines = []
+        elif entry.kind == "TABLE DATA" and line.startswith(b"COPY "):
             if (copy := _COPY.match(line)) is None:
                 raise InvalidInputError("the format of the rows in the backup is unknown", field="path")
             rows = _read_rows(script)
             yield TableData(copy[1].decode(), copy[2].decode(), rows)
             for _ in rows:
                 pass
+            entry = Entry("", "", b"")
+            lines = []
         elif not line.startswith((b"\\restrict ", b"\\unrestrict ")):  # Only psql understands these commands.
             lines.append(line)
-    yield Entry(name, kind, b"".join(lines))
+    yield entry._replace(sql=b"".join(lines))
+
+
+def _read_header(script: Iterator[bytes], entry_id: int, catalog: int, oid: int) -> Entry:
+    line = next(script, b"")
+    dependencies: tuple[int, ...] = ()
+    if line.startswith(b"-- Dependencies:"):
+        dependencies = tuple(map(int, line.split()[2:]))
+        line = next(script, b"")
+    if (header := _HEADER.match(line)) is None:
+        raise InvalidInputError(f"the format of entry {entry_id} in the backup is unknown", field="path")
+    name, kind, namespace, owner = (part.decode(errors="replace") for part in header.groups())
+    return Entry(name, kind, b"", namespace, owner, entry_id, catalog, oid, dependencies)
 
 
 def _read_rows(script: Iterator[bytes]) -> Iterator[bytes]:
@@ -89,13 +114,6 @@ def _read_rows(script: Iterator[bytes]) -> Iterator[bytes]:
             return
         yield row
     raise InvalidInputError("the rows of the backup end prematurely", field="path")
-
-
-def read_definitions(script: bytes) -> Iterator[tuple[tuple[int, int], str]]:
-    """Yield each object's catalog class and OID with its definition, from the output of `pg_dump --verbose`."""
-    _, *parts = _VERBOSE_HEADER.split(script.rpartition(b"\n-- Completed on ")[0])
-    for class_id, oid, definition in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
-        yield (int(class_id), int(oid)), definition.decode().strip()
 
 
 def find_column_options(script: bytes) -> set[str]:

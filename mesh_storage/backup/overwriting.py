@@ -16,13 +16,14 @@ import psycopg
 
 from mesh_storage import schema
 from mesh_storage.backup import catalog, locks
-from mesh_storage.backup.app_tables import is_version
+from mesh_storage.backup.app_tables import find_with_partitions, is_version
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.manifest import Manifest
 from mesh_storage.errors import ConflictError, MissingReferenceError
 from mesh_storage.models import table_names
 from mesh_storage.schema.migrations import frozen_sql
-from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
+from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.schema.triggers import library_tables as library_triggers
 
@@ -62,21 +63,31 @@ def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
         locks.take(existing.connection, connect, [table for (table,) in locked])
 
 
-def check(existing: Existing, *, overwrite: bool) -> None:
-    """Raise an error if the tables must not be emptied, for example because their revision is too new."""
+def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_all: bool) -> list[Name]:
+    """Return the tables that have rows. Raise if they may not be replaced, or if their schema is too new."""
     location = existing.location
-    catalog.check_kinds(existing.connection, existing.oids)
+    catalog.check_kinds(existing.connection, [*location.tables.values()], [*existing.app_owned.values()])
     if location.tables and location.revision is not None and location.revision not in schema.revisions():
         schema.check(location.revision)
-    if overwrite:
-        return
-    for name in existing.names:
-        if not is_version(name) and value(existing.connection, f"SELECT EXISTS (SELECT FROM {catalog.only([name])})"):
-            _, table = name
-            raise ConflictError(
-                f"the table {table} contains rows; restore with overwrite (--overwrite) to replace the rows of all "
-                "tables in the backup"
-            )
+    filled = [name for name in existing.names if not is_version(name) and catalog.has_rows(existing.connection, name)]
+    if overwrite_all:
+        return filled
+    named = [*manifest.own_tables] if manifest.own is None or manifest.own.named is None else manifest.own.named
+    unnamed = find_with_partitions(
+        existing.connection, [name for key, name in manifest.own_tables.items() if key not in named]
+    )
+    if protected := sorted(".".join(name) for name in filled if name in unnamed):
+        raise ConflictError(
+            f"the restore would replace the rows of the application's tables {', '.join(protected)}; {UNCHANGED}. To "
+            "return them to the time of the backup too, restore with overwrite_all=True (--overwrite-all)"
+        )
+    if filled and not overwrite:
+        _, table = filled[0]
+        raise ConflictError(
+            f"the table {table} contains rows; restore with overwrite (--overwrite) to replace the rows of all "
+            "tables in the backup"
+        )
+    return filled
 
 
 def empty(existing: Existing) -> _Dropped:
@@ -86,9 +97,10 @@ def empty(existing: Existing) -> _Dropped:
     """
     library_tables = [*existing.location.tables.values()]
     foreign_keys = _drop(existing.connection, _FOREIGN_KEYS_OF_OTHERS, oids=existing.oids, ours=library_tables)
-    if existing.names:
+    names = [quoted(*name) for name in existing.names]
+    if tables := [table for (table,) in _query_qualified(existing.connection, _WITH_STORAGE, names=names)]:
         with _triggers_off(existing):
-            execute(existing.connection, f"TRUNCATE {catalog.only(existing.names)}")
+            execute(existing.connection, f"TRUNCATE {', '.join(tables)}")
     return foreign_keys
 
 
@@ -108,12 +120,13 @@ def prepare_for_load(existing: Existing, foreign_keys: _Dropped, report: Report)
             # Reset the session parameters, because the archive's script has changed them.
             catalog.set_up(connection)
             for number, (_, create) in enumerate(indexes, 1):
-                execute(connection, create)
+                # A partition that the restore has attached again already has its parent's indexes.
+                execute(connection, create.replace(" INDEX ", " INDEX IF NOT EXISTS ", 1))
                 report(Progress("index", number, len(indexes) + len(keys)))
         except psycopg.IntegrityError as error:
             if not oids or isinstance(error, psycopg.errors.ForeignKeyViolation):
                 raise
-            raise _incompatible_rows_error(error) from error
+            raise explain_violation(error) from error
     violations: dict[str, psycopg.Error] = {}
     for number, (name, create) in enumerate(keys, len(indexes) + 1):
         try:
@@ -130,13 +143,17 @@ def prepare_for_load(existing: Existing, foreign_keys: _Dropped, report: Report)
             ) from error
         report(Progress("index", number, len(indexes) + len(keys)))
     if violations:
-        first = next(iter(violations.values()))
-        raise MissingReferenceError(
-            f"the rows of the backup would violate these foreign keys: {', '.join(violations)}; {UNCHANGED}. "
-            "Delete or change the referencing rows, or drop the foreign keys",
-            sqlstate=first.sqlstate,
-            constraint=first.diag.constraint_name,
-        ) from first
+        raise explain_foreign_keys(violations) from next(iter(violations.values()))
+
+
+def explain_foreign_keys(violations: Mapping[str, psycopg.Error]) -> MissingReferenceError:
+    first = next(iter(violations.values()))
+    return MissingReferenceError(
+        f"the rows of the backup would violate these foreign keys: {', '.join(violations)}; {UNCHANGED}. "
+        "Add the referenced rows, delete the referencing ones, or drop the foreign keys that the backup does not have",
+        sqlstate=first.sqlstate,
+        constraint=first.diag.constraint_name,
+    )
 
 
 def begin_log(connection: Driver, revision: str, *, created: bool) -> None:
@@ -184,7 +201,7 @@ def redact_data_errors(table: str) -> Generator[None]:
         ) from error
 
 
-def _incompatible_rows_error(error: psycopg.Error) -> ConflictError:
+def explain_violation(error: psycopg.Error) -> ConflictError:
     diagnosis = error.diag
     table_suffix = f" of {diagnosis.schema_name}.{diagnosis.table_name}" if diagnosis.table_name else ""
     what = diagnosis.constraint_name or (diagnosis.column_name and f"column {diagnosis.column_name}") or "a constraint"
@@ -235,6 +252,10 @@ _LOCKED = """
     WHERE contype = 'f' AND one = ANY(%(oids)s::oid[]) AND other <> ALL(%(oids)s::oid[])
     AND has_table_privilege(other, 'UPDATE, DELETE, TRUNCATE')
 """
+# PostgreSQL rejects TRUNCATE ONLY for a partitioned table, which has no rows of its own.
+_WITH_STORAGE = """
+    SELECT 'ONLY ' || oid::regclass FROM pg_class WHERE oid = ANY(%(names)s::text[]::regclass[]) AND relkind = 'r'
+"""
 # Skip constraints on partitions, which are dropped and recreated with the parent table's constraint.
 _CONSTRAINTS = """
     SELECT format('%%I of %%s', conname, conrelid::regclass),
@@ -260,7 +281,7 @@ _INDEXES = """
                                                               obj_description(indexrelid, 'pg_class')), '')
     FROM pg_index JOIN pg_class AS i ON i.oid = indexrelid
     WHERE indrelid = ANY(%(oids)s::oid[]) AND indisvalid AND indisready AND NOT indisclustered AND NOT indisreplident
-    AND reltablespace = 0 AND NOT EXISTS (SELECT FROM pg_constraint WHERE conindid = indexrelid)
+    AND relkind = 'i' AND reltablespace = 0 AND NOT EXISTS (SELECT FROM pg_constraint WHERE conindid = indexrelid)
     AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = indexrelid AND coalesce(attstattarget, -1) >= 0)
     AND NOT EXISTS (
         SELECT FROM pg_depend
@@ -269,11 +290,14 @@ _INDEXES = """
     )
     ORDER BY 1
 """
+# A partitioned table passes its state on to all partitions, including new ones, so it comes before them.
 _TRIGGERS = """
     SELECT format('ALTER TABLE %%s DISABLE TRIGGER %%I', tgrelid::regclass, tgname),
-        format('ALTER TABLE %%s ENABLE %%s TRIGGER %%I', tgrelid::regclass,
-               CASE tgenabled WHEN 'R' THEN 'REPLICA' WHEN 'A' THEN 'ALWAYS' END, tgname)
-    FROM pg_trigger WHERE NOT tgisinternal AND tgenabled <> 'D' AND tgrelid = ANY(%(oids)s::oid[])
+        format('ALTER TABLE %%s %%s TRIGGER %%I', tgrelid::regclass, CASE tgenabled
+            WHEN 'D' THEN 'DISABLE' WHEN 'R' THEN 'ENABLE REPLICA' WHEN 'A' THEN 'ENABLE ALWAYS' ELSE 'ENABLE'
+        END, tgname)
+    FROM pg_trigger WHERE NOT tgisinternal AND tgrelid = ANY(%(oids)s::oid[])
+    ORDER BY (SELECT count(*) FROM pg_partition_ancestors(tgrelid))
 """
 _COLUMNS = """
     SELECT attname FROM pg_attribute

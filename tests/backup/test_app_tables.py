@@ -140,13 +140,13 @@ def test_backup_logs_warning_listing_omitted_application_tables(
     service: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(service, "CREATE TABLE parts (id int) PARTITION BY LIST (id)", "CREATE TABLE part PARTITION OF parts DEFAULT")
-    for named, left_out in (((), ["app.My devices", "parts", "regions", "sites"]), (TABLES, ["parts"])):
+    for named, left_out in ((["nodes"], ["app.My devices", "parts", "regions", "sites"]), (TABLES, ["parts"])):
         caplog.clear()
         with caplog.at_level(logging.WARNING, "mesh_storage"):
             backup.backup(service, tmp_path / str(len(named)), tables=named)
         (record,) = caplog.records
         assert record.left_out == left_out
-        assert f": {', '.join(left_out)}; to include them, pass --table NAME" in record.getMessage()
+        assert f"not named: {', '.join(left_out)}" in record.getMessage()
 
 
 @pytest.mark.heavy
@@ -224,19 +224,16 @@ REFUSED = {
     "pg_class": "there is no table pg_class",
     "pg_catalog.pg_class": r"there is no table pg_catalog\.pg_class",
     "My devices": r"no table My devices \(write SCHEMA.TABLE for a table outside public\)",
-    "nodes": "nodes belongs to mesh_storage",
-    "mesh_changes": "mesh_changes belongs to mesh_storage",
-    "a view": r"not a view \(a view\)",
-    "parts": r"not parts \(partitioned\)",
-    "parts_1": r"not parts_1 \(a partition\)",
+    "parts_1": "table parts_1 needs table parts; add those tables",
+    "a view": 'view "a view" needs table parents',
     "heirs": "table heirs needs table parents; add those tables to the backup",
     "reading": "policy other on table reading needs table parents",
 }
 ODD = """
-    CREATE VIEW "a view" AS SELECT 1;
     CREATE TABLE parts (id int) PARTITION BY LIST (id);
     CREATE TABLE parts_1 PARTITION OF parts DEFAULT;
     CREATE TABLE parents (id int); CREATE TABLE heirs () INHERITS (parents);
+    CREATE VIEW "a view" AS TABLE parents;
     CREATE TABLE reading (id int); CREATE POLICY other ON reading USING (id IN (SELECT id FROM parents))
 """
 
@@ -247,7 +244,7 @@ def test_backup_rejects_unsupported_or_unknown_table_and_names_it(service: Serve
         with pytest.raises(InvalidInputError, match=words) as refused:
             backup.backup(service, tmp_path / "backup", tables=["sites", name])
         assert refused.value.field == "tables"
-    for odd in ("sites", [1], None, ["a\0"], [""]):
+    for odd in ("sites", [1], ["a\0"], [""]):
         with pytest.raises(InvalidInputError, match=r"^tables (must|contains)"):
             backup.backup(service, tmp_path / "backup", tables=odd)  # type: ignore[arg-type]
     assert list(tmp_path.iterdir()) == []
@@ -293,30 +290,11 @@ def test_backup_includes_alembic_version_table_from_schemas_of_selected_tables(
     assert texts(bare, "SELECT version_num FROM app.alembic_version") == ["of app"]
 
 
-def test_restore_skips_foreign_keys_to_tables_missing_from_backup(
-    service: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_restore_fails_without_the_table_of_a_foreign_key(service: Server, bare: Server, tmp_path: Path) -> None:
     backup.backup(service, tmp_path / "backup", tables=["regions", "sites"])
-    caplog.clear()
-    with caplog.at_level(logging.WARNING, "mesh_storage"):
+    with pytest.raises(ConfigurationError, match=r'sites_main_ticket_fkey needs.*"app.My devices" does not exist'):
         backup.restore(bare, tmp_path / "backup")
-    (record,) = caplog.records
-    assert vars(record)["foreign_keys"] == ["sites_main_ticket_fkey"]
-    assert rows_of(bare, "sites") == rows_of(service, "sites")
-
-
-def test_restore_warns_about_row_security_policy_for_missing_role(
-    service: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    role = f"reader of {os.getpid()}"
-    run(service, f'CREATE ROLE "{role}"', f'CREATE POLICY theirs ON regions TO "{role}" USING (true)')
-    backup.backup(service, tmp_path / "backup", tables=TABLES)
-    run(service, "DROP POLICY theirs ON regions", f'DROP ROLE "{role}"')
-    with caplog.at_level(logging.WARNING, "mesh_storage"):
-        backup.restore(bare, tmp_path / "backup")
-    (record,) = caplog.records
-    assert vars(record)["policy"] == "regions theirs"
-    assert definition(bare) == definition(service)
+    assert texts(bare, "SELECT to_regclass('nodes')") == [None]
 
 
 def test_backup_error_lists_grants_needed_to_read_application_tables(service: Server, tmp_path: Path) -> None:
@@ -334,28 +312,13 @@ def test_backup_error_lists_grants_needed_to_read_application_tables(service: Se
     assert [path.name for path in tmp_path.iterdir()] == ["backup"]
 
 
-def test_backup_without_application_tables_uses_manifest_format_1(service: Server, tmp_path: Path) -> None:
-    """Earlier releases reject any manifest format other than 1, and any unknown field."""
-    backup.backup(service, tmp_path / "ours")
-    backup.backup(service, tmp_path / "all", tables=TABLES)
-    ours, every = (json.loads((tmp_path / name / "manifest.json").read_text()) for name in ("ours", "all"))
-    assert ours["format"] == 1
-    assert ours.keys() == {
-        "format", "created", "revision", "namespace", "server_version", "tool_version", "size", "rows", "definitions",
-        "references", "files", "sha256",
-    }  # fmt: skip
-    assert every["format"] == 2
-
-
 def test_cli_and_async_backup_accept_application_table_names(
     mesh_storage_databases: Databases, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with mesh_storage_databases.fresh() as url:
         run(server_of(url), OWN)
         path = str(tmp_path / "backup")
-        assert (
-            main(["backup", path, "--url", url, "--json", "--table", "sites", "--table", "app.My devices"]) == Exit.OK
-        )
+        assert main(["backup", path, "--url", url, "--json", *(f"--table={name}" for name in TABLES)]) == Exit.OK
         assert json.loads(capsys.readouterr().out)["rows"]["sites"] == 6
 
         async def take() -> Manifest:

@@ -17,8 +17,9 @@ def quote(name):
     return name if name.isascii() and name.isidentifier() else '"{}"'.format(name.replace('"', '""'))
 
 
-def read(script):
-    return dump_script.read_entries(io.BytesIO(script.encode()))
+def read(script, kind="TABLE DATA", name="t"):
+    header = f"-- TOC entry 2 (class 0 OID 3)\n-- Dependencies: 1\n-- Name: {name}; Type: {kind}; Schema: s; Owner: o\n"
+    return dump_script.read_entries(io.BytesIO((header + script).encode()))
 
 
 @SEEDED
@@ -30,16 +31,18 @@ def test_table_data_keeps_names_and_rows(table, columns):
 
 
 @SEEDED
-@given(NAMES, NAMES, st.sampled_from(["", " AS RESTRICTIVE"]))
-def test_policy_entry_yields_its_table_and_kind(policy, name, kind):
+@given(NAMES, NAMES, st.sampled_from(["", " AS RESTRICTIVE"]), st.lists(NAMES, max_size=2))
+def test_policy_entry_yields_its_table_kind_and_roles(policy, name, kind, roles):
     table = f"public.{quote(name)}"
-    _, entry = read(f"-- Name: {policy}; Type: POLICY; Schema: s\nCREATE POLICY {quote(policy)} ON {table}{kind};\n")
-    assert (entry.name, entry.find(dump_script.CREATE_POLICY)) == (policy, [[table, kind]])
+    listed = ", ".join(map(quote, roles))
+    sql = f"CREATE POLICY {quote(policy)} ON {table}{kind} FOR SELECT{listed and ' TO '}{listed} USING (true);\n"
+    _, entry = read(sql, "POLICY", policy)
+    assert (entry.name, entry.find(dump_script.CREATE_POLICY)) == (policy, [[table, kind, listed]])
 
 
 def test_unread_rows_are_not_mistaken_for_statements():
-    *_, last = read("COPY s.t (a) FROM stdin;\n-- Name: t; Type: TABLE; \nDROP TABLE t;\n\\.\nSELECT 1;\n")
-    assert last == ("", "", b"SELECT 1;\n")
+    *_, last = read("COPY s.t (a) FROM stdin;\n-- TOC entry 5 (class 0 OID 0)\nDROP TABLE t;\n\\.\nSELECT 1;\n")
+    assert last.sql == b"SELECT 1;\n"
 
 
 @pytest.mark.parametrize(

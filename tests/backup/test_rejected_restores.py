@@ -68,7 +68,7 @@ def test_backup_and_restore_reject_partitioned_table_or_unknown_revision(
 def test_backup_fails_when_unlisted_table_inherits_from_library_table(server: Server, tmp_path: Path) -> None:
     run(server, "CREATE TABLE theirs () INHERITS (mesh_state); INSERT INTO theirs VALUES ('k', 'v')")
     with pytest.raises(errors.ConflictError, match=r"public\.theirs"):
-        backup.backup(server, tmp_path / "backup")
+        backup.backup(server, tmp_path / "backup", tables=[])
 
 
 def test_restore_rejects_rows_that_reference_missing_application_rows(server: Server, saved: Saved) -> None:

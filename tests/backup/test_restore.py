@@ -88,7 +88,7 @@ def test_restore_jobs_sets_parallel_maintenance_workers_and_memory(
     storage: MeshStorage, saved: Saved, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown: list[str] = []
-    real = archive.load
+    real = archive.ArchiveLoader
 
     def load(connection: psycopg.Connection[tuple[str]], *rest: object) -> object:
         for name in ("max_parallel_maintenance_workers", "maintenance_work_mem"):
@@ -96,7 +96,7 @@ def test_restore_jobs_sets_parallel_maintenance_workers_and_memory(
             shown.append(row[0] if row else "")
         return real(connection, *rest)
 
-    monkeypatch.setattr(archive, "load", load)
+    monkeypatch.setattr(archive, "ArchiveLoader", load)
     storage.restore(saved.path, overwrite=True, jobs=3)
     assert shown == ["2", "192MB"]
 
@@ -124,13 +124,12 @@ def test_database_adopted_from_legacy_service_survives_backup_and_restore(
 ) -> None:
     run(server, ADOPTED)
     made = backup.backup(server, tmp_path / "backup", verify=True)
-    assert set(made.definitions) == {"public.ulid", "public.generate_ulid(text)"}
-    assert made.references == {"nodes_region_id_fkey": "public.regions"}
+    assert [*made.own_tables] == ["regions"]
     before = contents(server), definition(server)
-    backup.restore(server, tmp_path / "backup", overwrite=True)
+    backup.restore(server, tmp_path / "backup", overwrite_all=True)
     assert (contents(server), definition(server)) == before
     for overwrite in (False, True):
-        backup.restore(bare, tmp_path / "backup", overwrite=overwrite)
+        backup.restore(bare, tmp_path / "backup", overwrite_all=overwrite)
         assert contents(bare) == before[0]
     assert "    node_id public.ulid DEFAULT public.generate_ulid('node'::text) NOT NULL," in definition(bare)
 

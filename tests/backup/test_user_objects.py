@@ -7,7 +7,6 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-import psycopg
 import pytest
 from alembic import command
 
@@ -235,9 +234,7 @@ def test_restore_recovers_data_in_user_defined_columns(server: Server, tmp_path:
     run(server, "INSERT INTO mesh_state (key, value) VALUES ('new', '')")
 
 
-def test_restore_logs_skipped_rules_and_triggers(
-    server: Server, bare: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_restore_creates_rules_and_triggers(server: Server, bare: Server, tmp_path: Path) -> None:
     run(
         server,
         "ALTER TABLE mesh_state ENABLE ROW LEVEL SECURITY",
@@ -245,16 +242,12 @@ def test_restore_logs_skipped_rules_and_triggers(
         "CREATE RULE their_rule AS ON DELETE TO mesh_state DO ALSO NOTHING",
         "CREATE TRIGGER their_trigger BEFORE UPDATE ON mesh_state"
         " FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
-        "COMMENT ON RULE their_rule ON mesh_state IS 'Skipped with its rule'",
-        "COMMENT ON TRIGGER their_trigger ON mesh_state IS 'Skipped with its trigger'",
+        "COMMENT ON RULE their_rule ON mesh_state IS 'Follows its rule'",
+        "COMMENT ON TRIGGER their_trigger ON mesh_state IS 'Follows its trigger'",
     )
     backup.backup(server, tmp_path / "backup")
-    with caplog.at_level(logging.WARNING, "mesh_storage"):
-        backup.restore(bare, tmp_path / "backup")
-    assert contents(bare) == contents(server)
-    for name in ("RULE public mesh_state their_rule", "mesh_state their_trigger"):
-        assert name in caplog.text
-    assert texts(bare, "SELECT polname FROM pg_policy") == ["theirs"]
+    backup.restore(bare, tmp_path / "backup")
+    assert (definition(bare), contents(bare)) == (definition(server), contents(server))
 
 
 def test_restore_keeps_comment_on_foreign_key(server: Server, bare: Server, tmp_path: Path) -> None:
@@ -380,7 +373,7 @@ def test_restore_succeeds_after_downgrade_to_base(server: Server, saved: Saved, 
     assert (definition(server), contents(server)) == (before, saved.contents)
 
 
-def test_function_that_only_another_function_calls_must_be_created_after_a_restore(server, bare, tmp_path):
+def test_function_that_only_another_function_calls_is_restored(server, bare, tmp_path):
     helper = "CREATE FUNCTION first_number() RETURNS int LANGUAGE sql AS 'SELECT 1'"
     run(
         server,
@@ -390,6 +383,4 @@ def test_function_that_only_another_function_calls_must_be_created_after_a_resto
     )
     backup.backup(server, tmp_path / "backup", tables=["numbered"])
     backup.restore(bare, tmp_path / "backup")
-    with pytest.raises(psycopg.errors.UndefinedFunction):
-        run(bare, "INSERT INTO numbered DEFAULT VALUES")
-    run(bare, helper, "INSERT INTO numbered DEFAULT VALUES")
+    assert texts(bare, "INSERT INTO numbered DEFAULT VALUES RETURNING number") == [1]

@@ -33,7 +33,7 @@ def of_debian(saved_on: Callable[[str], Saved]) -> Iterator[Server]:
 
 
 def test_verify_passes_despite_server_specific_features_in_source_database(of_debian: Server, tmp_path: Path) -> None:
-    """Verification ignores compression, tablespaces, roles, triggers and foreign keys to non-library tables.
+    """Verification needs no compression method, tablespace, role or unused extension.
 
     Storage parameters are included in the backup and preserved.
     """
@@ -41,6 +41,7 @@ def test_verify_passes_despite_server_specific_features_in_source_database(of_de
         of_debian,
         "ALTER TABLE mesh_messages ALTER content SET COMPRESSION lz4",
         "ALTER TABLE nodes ALTER status SET COMPRESSION pglz",
+        "CREATE EXTENSION pgcrypto",
         "SET allow_in_place_tablespaces = on",
         "CREATE TABLESPACE theirs LOCATION ''",
         "ALTER TABLE mesh_messages SET TABLESPACE theirs",
@@ -57,7 +58,7 @@ def test_verify_passes_despite_server_specific_features_in_source_database(of_de
     try:
         backup.backup(of_debian, tmp_path / "backup", verify=True)
         before = contents(of_debian)
-        backup.restore(of_debian, tmp_path / "backup", overwrite=True)
+        backup.restore(of_debian, tmp_path / "backup", overwrite_all=True)
         assert contents(of_debian) == before
     finally:
         run(
@@ -72,14 +73,7 @@ def test_verify_passes_despite_server_specific_features_in_source_database(of_de
 LACKING = {
     "an extension": "CREATE EXTENSION pg_trgm; CREATE INDEX theirs ON nodes USING gin (node_name gin_trgm_ops)",
     "a type": "CREATE EXTENSION citext; ALTER TABLE nodes ADD COLUMN theirs citext",
-    "a type of theirs": "CREATE TYPE theirs AS ENUM ('a'); ALTER TABLE nodes ADD COLUMN theirs theirs DEFAULT 'a'",
     "a collation": 'CREATE INDEX theirs ON nodes (node_name COLLATE "de-x-icu")',
-    "a function": """
-        CREATE FUNCTION theirs(text) RETURNS boolean LANGUAGE sql IMMUTABLE RETURN true;
-        ALTER TABLE nodes ADD CONSTRAINT theirs CHECK (theirs(node_name))
-    """,
-    "a schema": "CREATE SCHEMA t; CREATE DOMAIN t.name AS text; ALTER TABLE nodes ADD COLUMN theirs t.name",
-    "a table": "CREATE TABLE theirs (key varchar(255) NOT NULL); ALTER TABLE mesh_state INHERIT theirs",
 }  # fmt: skip
 
 

@@ -71,12 +71,17 @@ EXPOSED = f"""
 """A query for `Health.exposed_tables`, and for the roles to revoke them from."""
 
 
-def close_new_objects_sql(*more_tables: str) -> str:
+def close_new_objects_sql(*, of_library: bool = True) -> str:
     """Return a statement that revokes what API roles received on library objects in the current transaction.
 
     Run it before each commit that may create an object, with the library's schema on the `search_path`. Earlier grants
-    are kept. The name prefix also covers the sequences, the functions and a later release's tables in a backup.
+    are kept. Without `of_library`, the statement covers all of the role's objects, as a restore needs.
     """
+    relations = f"pg_table_is_visible(oid) AND (relname IN ({literals(*GO_TABLES)}) OR relname ~ '^{PREFIX}')"
+    routines = f"proname ~ '^{PREFIX}' AND pg_function_is_visible(oid)"
+    if not of_library:
+        relations = "pg_has_role(relowner, 'USAGE')"
+        routines = "pg_has_role(proowner, 'USAGE')"
     # PostgreSQL adds a row to pg_shdepend when a role gets its first privilege on an object. The age of a row that this
     # transaction wrote is 0, or negative if it used a savepoint. The lower bound excludes rows from before a
     # wraparound.
@@ -86,11 +91,9 @@ def close_new_objects_sql(*more_tables: str) -> str:
             FOR step IN
                 SELECT concat('REVOKE ALL ON ', object, ' FROM ', refobjid::regrole, ' CASCADE')
                 FROM pg_shdepend JOIN (
-                    SELECT tableoid, oid, oid::regclass::text FROM pg_class WHERE pg_table_is_visible(oid)
-                    AND (relname IN ({literals(*GO_TABLES, *more_tables)}) OR relname ~ '^{PREFIX}')
+                    SELECT tableoid, oid, oid::regclass::text FROM pg_class WHERE {relations}
                     UNION ALL
-                    SELECT tableoid, oid, concat('ROUTINE ', oid::regprocedure) FROM pg_proc
-                    WHERE proname ~ '^{PREFIX}' AND pg_function_is_visible(oid)
+                    SELECT tableoid, oid, concat('ROUTINE ', oid::regprocedure) FROM pg_proc WHERE {routines}
                 ) AS ours (class, id, object) ON classid = class AND objid = id
                 WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND deptype = 'a'
                 AND age(pg_shdepend.xmin) BETWEEN -10000000 AND 0 AND refobjid IN ({API_ROLES})

@@ -1,0 +1,347 @@
+"""Decide which of a database's objects belong in a backup.
+
+pg_dump writes every definition in the database, except the relations and schemas that are left out here. It has no
+option to leave out a function or an extension, so the manifest lists the entries that a restore must skip.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from mesh_storage.backup import catalog
+from mesh_storage.backup.catalog import Name
+from mesh_storage.backup.dump_script import Entry
+from mesh_storage.errors import ConfigurationError, InvalidInputError
+from mesh_storage.models import table_names
+from mesh_storage.schema import deploy
+from mesh_storage.schema.privileges.required import SEQUENCES
+from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, value
+from mesh_storage.schema.table_lookup import PREFIX, Location
+
+logger = logging.getLogger("mesh_storage")
+
+_WITHOUT_ROWS = (*table_names.LOG_TABLES, table_names.COMMITS, table_names.REVISION_TABLE, *SEQUENCES)
+"""The library's relations whose contents a restore starts anew."""
+_PROVIDER_ROLES = (
+    "^(supabase_.+|pgbouncer|cloud_admin|neon_auth|rdsadmin|cloudsqladmin|alloydbadmin|azuresu|azure_superuser)$"
+)
+"""The roles with which hosting providers own their schemas."""
+
+
+class Relation(NamedTuple):
+    """A table, a view or a sequence."""
+
+    oid: int
+    namespace: str
+    name: str
+    kind: str
+    """The `relkind` in `pg_class`."""
+    parents: list[int]
+    """The partitioned tables above a partition, or the table that owns a sequence."""
+    is_readable: bool
+    is_of_extension: bool
+
+    @property
+    def is_table(self) -> bool:
+        return self.kind in ("r", "p")
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The contents of one backup. Tables have the keys of `Manifest.rows`."""
+
+    namespace: str
+    library_tables: Mapping[str, Relation]
+    app_tables: Mapping[str, Relation]
+    named: Sequence[str]
+    """The application tables that the caller has named, and their partitions."""
+    sequences: Sequence[Relation]
+    """The application's sequences, whose positions the manifest records."""
+    included: Sequence[Relation]
+    omitted: Sequence[Relation]
+    schemas: Sequence[str]
+    """The application's schemas."""
+    shared_schemas: Sequence[str]
+    """The schemas that belong to no provider, extension or other deployment."""
+    excluded_schemas: Sequence[str]
+
+    @property
+    def tables(self) -> dict[str, Relation]:
+        return {**self.library_tables, **self.app_tables}
+
+    @property
+    def names(self) -> dict[str, Name]:
+        return {key: (table.namespace, table.name) for key, table in self.tables.items()}
+
+    def list_dump_options(self) -> Iterator[str]:
+        yield from (f"--exclude-schema={quoted(name)}" for name in self.excluded_schemas)
+        used = {relation.namespace for relation in self.included}
+        patterns = {
+            quoted(relation.namespace, relation.name)
+            if relation.namespace in used
+            else quoted(relation.namespace) + ".*"
+            for relation in self.omitted
+            if relation.namespace not in self.excluded_schemas
+        }
+        yield from (f"--exclude-table={pattern}" for pattern in sorted(patterns))
+        with_rows = {table.oid for table in self.tables.values()}
+        for relation in self.included:
+            if relation.kind in ("r", "S") and relation.oid not in with_rows:
+                yield f"--exclude-table-data={quoted(relation.namespace, relation.name)}"
+
+    def list_skipped(self, connection: Driver, entries: Sequence[Entry]) -> list[int]:
+        """Return the ids of the archive entries that are not the application's, and that it does not need."""
+        objects = [entry for entry in entries if entry.catalog]
+        pending = column(
+            connection,
+            _OWN_ENTRIES,
+            ids=[entry.id for entry in objects],
+            catalogs=[entry.catalog for entry in objects],
+            oids=[entry.oid for entry in objects],
+            omitted=[relation.oid for relation in self.omitted],
+            schemas=self.schemas,
+            shared=self.shared_schemas,
+        )
+        unneeded = {entry.id: entry for entry in objects}
+        while pending:
+            if entry := unneeded.pop(pending.pop(), None):
+                pending += entry.dependencies
+        return sorted(unneeded)
+
+    def warn_about_omitted_tables(self) -> None:
+        omitted = [table for table in self.omitted if table.is_table and table.namespace in self.schemas]
+        if names := [_key(table, self.namespace) for table in omitted if not table.parents]:
+            logger.warning(
+                "these tables are not in the backup, because they were not named: %s",
+                ", ".join(names),
+                extra={"event": "backup", "left_out": names},
+            )
+
+
+def find(connection: Driver, location: Location, named: Collection[str] | None) -> Scope:
+    """Select the whole application, or only the named relations. Raise if a backup of them would be incomplete."""
+    namespace = location.namespace
+    everything = [Relation(*row) for row in rows(connection, _RELATIONS)]
+    relations = [relation for relation in everything if not relation.is_of_extension]
+    deployments = {table.namespace for table in relations if table.name == table_names.VERSION_TABLE} - {namespace}
+    shared = [name for name in column(connection, _SCHEMAS, _PROVIDER_ROLES, namespace) if name not in deployments]
+    schemas = [namespace] if deployments else shared
+    library = [relation for relation in relations if _is_of_library(relation, location, named or ())]
+    library_oids = {relation.oid for relation in library}
+    others = [relation for relation in relations if relation.oid not in library_oids]
+    if named is None:
+        chosen = [relation for relation in others if relation.namespace in schemas]
+        _check_complete(connection, [table for table in others if table.namespace in {*shared} - {*schemas}])
+    else:
+        chosen = _find_named(relations, named, namespace)
+    oids = library_oids | {relation.oid for relation in chosen}
+    if named is not None:
+        oids |= _list_companions(connection, others, oids, schemas, namespace)
+    included = [relation for relation in relations if relation.oid in oids]
+    omitted = [relation for relation in relations if relation.oid not in oids]
+    application = [relation for relation in included if relation.oid not in library_oids]
+    # Without its position, a sequence of a library table continues after the largest restored value.
+    required = [
+        relation
+        for relation in application
+        if relation.is_readable or relation.kind != "S" or library_oids.isdisjoint(relation.parents)
+    ]
+    _check_privileges(connection, required)
+    _check_dependencies(connection, application, omitted)
+    # A policy or a column of this deployment may use a function or a type that all deployments share.
+    used = {*column(connection, "SELECT unnest(current_schemas(false))"), "public", *(r.namespace for r in included)}
+    return Scope(
+        namespace=namespace,
+        library_tables={table.name: table for table in library if table.name not in _WITHOUT_ROWS},
+        app_tables={_key(table, namespace): table for table in application if table.is_table},
+        named=[
+            _key(table, namespace) for table in chosen if named and table.is_table and table.oid not in library_oids
+        ],
+        sequences=[relation for relation in required if relation.kind == "S"],
+        included=[*included, *(relation for relation in everything if relation.is_of_extension)],
+        omitted=omitted,
+        schemas=schemas,
+        shared_schemas=shared,
+        excluded_schemas=sorted(deployments - used),
+    )
+
+
+def _key(table: Relation, namespace: str) -> str:
+    is_plain = table.namespace == namespace and "." not in table.name
+    return table.name if is_plain else f"{table.namespace}.{table.name}"
+
+
+def _is_of_library(relation: Relation, location: Location, named: Collection[str]) -> bool:
+    if relation.namespace != location.namespace:
+        return False
+    if relation.name in location.tables or relation.name in _WITHOUT_ROWS:
+        return True
+    # During a rolling upgrade, a later release has added tables that only their prefix identifies.
+    is_newer = location.revision not in deploy.revisions() and relation.name.startswith(PREFIX)
+    return is_newer and relation.kind == "r" and not relation.parents and relation.name not in named
+
+
+def _find_named(relations: Sequence[Relation], named: Collection[str], namespace: str) -> list[Relation]:
+    """Return the named relations with their partitions. A name may have SQL's quotes."""
+    oids = set[int]()
+    missing = {*named}
+    for relation in relations:
+        names = (relation.name, quoted(relation.name))
+        spellings = {
+            f"{schema}.{name}" for schema in (relation.namespace, quoted(relation.namespace)) for name in names
+        }
+        spellings.update(names if relation.namespace == namespace else ())
+        if relation.kind != "S" and not spellings.isdisjoint(named):
+            oids.add(relation.oid)
+            missing -= spellings
+    if missing:
+        raise InvalidInputError(
+            f"there is no table {', '.join(sorted(missing))} (write SCHEMA.TABLE for a table outside {namespace}); "
+            "no backup was written",
+            field="tables",
+        )
+    return [relation for relation in relations if not oids.isdisjoint((relation.oid, *relation.parents))]
+
+
+def _list_companions(
+    connection: Driver, others: Sequence[Relation], oids: set[int], schemas: Sequence[str], namespace: str
+) -> set[int]:
+    """Return the OIDs of the sequences and the Alembic version tables that go with the selected tables."""
+    namespaces = {namespace, *(relation.namespace for relation in others if relation.oid in oids)}
+    companions = {*column(connection, _USED_SEQUENCES, [*oids])}
+    for relation in others:
+        if relation.kind == "S":  # A function may use a sequence that no table owns.
+            is_free = not relation.parents and relation.is_readable and relation.namespace in schemas
+            is_needed = is_free or not oids.isdisjoint(relation.parents)
+        else:
+            is_needed = relation.name == table_names.FORMER_VERSION_TABLE and relation.namespace in namespaces
+        if is_needed:
+            companions.add(relation.oid)
+    return companions
+
+
+def _check_complete(connection: Driver, shared: Sequence[Relation]) -> None:
+    """Raise if a backup without `tables` would leave out some of the application's data."""
+    full = [
+        f"{table.namespace}.{table.name}"
+        for table in shared
+        if table.kind == "r" and (not table.is_readable or catalog.has_rows(connection, (table.namespace, table.name)))
+    ]
+    remedy = "name the tables to back up with --table NAME, or with tables= in Python"
+    if full:
+        raise InvalidInputError(
+            "the database has several deployments of mesh_storage, and a backup of this one's schema would omit the "
+            f"shared tables {', '.join(full)}; {remedy}",
+            field="tables",
+        )
+    if value(connection, "SELECT EXISTS (SELECT FROM pg_largeobject_metadata)"):
+        raise InvalidInputError(
+            f"the database has large objects, which a backup would omit; use pg_dump, or {remedy}", field="tables"
+        )
+
+
+def _check_privileges(connection: Driver, relations: Sequence[Relation]) -> None:
+    if grants := column(connection, _MISSING_GRANTS, [r.oid for r in relations if r.is_table or r.kind == "S"]):
+        raise ConfigurationError(
+            "this role may not read all of the application tables; name fewer with --table or tables=, or run as an "
+            "administrator or superuser: " + "; ".join(grants)
+        )
+
+
+def _check_dependencies(connection: Driver, application: Sequence[Relation], omitted: Sequence[Relation]) -> None:
+    oids = [relation.oid for relation in application if relation.kind != "S"]
+    if needs := column(connection, _UNMET_NEEDS, included=oids, omitted=[relation.oid for relation in omitted]):
+        raise InvalidInputError(
+            f"the tables depend on relations that are not in the backup: {', '.join(needs)}; add those tables to the "
+            "backup with --table or tables=, or drop the dependent objects",
+            field="tables",
+        )
+
+
+_RELATIONS = """
+    SELECT c.oid::bigint, nspname::text, relname::text, relkind::text,
+        ARRAY(
+            SELECT relid::bigint FROM pg_partition_ancestors(c.oid) WHERE relispartition AND relid <> c.oid
+            UNION ALL
+            SELECT refobjid::bigint FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND relkind = 'S'
+            AND refclassid = c.tableoid AND deptype IN ('a', 'i')
+        ),
+        has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+        AND NOT row_security_active(c.oid),
+        EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e')
+    FROM pg_class AS c JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE relkind IN ('r', 'p', 'v', 'm', 'f', 'S') AND relpersistence <> 't' AND c.oid >= 16384
+    AND nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 2, 3
+"""
+_SCHEMAS = """
+    SELECT nspname::text FROM pg_namespace AS n
+    WHERE nspname !~ '^(pg_|information_schema$)' AND pg_get_userbyid(nspowner) !~ %s
+    AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = n.tableoid AND objid = n.oid AND deptype = 'e')
+    AND NOT (nspname = 'extensions' AND to_regrole('supabase_admin') IS NOT NULL)
+    OR nspname IN ('public', %s)
+"""
+_USED_SEQUENCES = """
+    SELECT refobjid::bigint FROM pg_attrdef AS d JOIN pg_depend ON classid = d.tableoid AND objid = d.oid
+    JOIN pg_sequence ON refclassid = 'pg_class'::regclass AND seqrelid = refobjid WHERE adrelid = ANY(%s::oid[])
+"""
+_MISSING_GRANTS = """
+    WITH needed AS (
+        SELECT pg_class.oid, nspname, relname, relnamespace
+        FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = ANY(%s::oid[])
+    )
+    SELECT DISTINCT format('GRANT USAGE ON SCHEMA %%I TO %%I', nspname, current_user)
+    FROM needed WHERE NOT has_schema_privilege(relnamespace, 'USAGE')
+    UNION ALL
+    SELECT format('GRANT SELECT ON %%I.%%I TO %%I', nspname, relname, current_user)
+    FROM needed WHERE NOT has_table_privilege(oid, 'SELECT')
+    UNION ALL
+    SELECT DISTINCT format('ALTER ROLE %%I BYPASSRLS', current_user) FROM needed WHERE row_security_active(oid)
+"""
+# The objects that cannot exist without an omitted relation. A view depends on its tables through its rule, and a
+# composite type through its relation. A foreign key or a sequence is complete without the other table.
+_DEPENDENTS = """
+    WITH RECURSIVE dependent (catalog, id, omitted) AS (
+        SELECT 'pg_class'::regclass::oid, oid, oid FROM unnest(%(omitted)s::oid[]) AS oid
+        UNION
+        SELECT next.*, omitted FROM dependent, LATERAL (
+            SELECT classid, objid FROM pg_depend WHERE refclassid = catalog AND refobjid = id
+            AND classid <> 'pg_constraint'::regclass AND NOT EXISTS (SELECT FROM pg_sequence WHERE seqrelid = objid)
+            UNION ALL
+            SELECT refclassid, refobjid FROM pg_depend WHERE classid = catalog AND objid = id AND deptype = 'i'
+        ) AS next
+    )
+"""
+_UNMET_NEEDS = f"""
+    {_DEPENDENTS}
+    SELECT DISTINCT ON (relation) concat(
+        pg_describe_object(catalog, id, 0), ' needs ', pg_describe_object('pg_class'::regclass, omitted, 0)
+    )
+    FROM dependent, LATERAL (
+        SELECT id WHERE catalog = 'pg_class'::regclass
+        UNION ALL
+        SELECT refobjid FROM pg_depend
+        WHERE classid = catalog AND objid = id AND deptype = 'a' AND refclassid = 'pg_class'::regclass
+        AND catalog = ANY('{{pg_policy, pg_trigger, pg_rewrite, pg_attrdef}}'::regclass[])
+    ) AS attached (relation)
+    WHERE relation = ANY(%(included)s::oid[]) ORDER BY relation, catalog <> 'pg_class'::regclass, 1
+"""
+# pg_dump has already left out the omitted relations and their parts.
+_OWN_ENTRIES = f"""
+    {_DEPENDENTS}
+    SELECT entry FROM unnest(%(ids)s::int[], %(catalogs)s::oid[], %(oids)s::oid[]) AS entries (entry, class, object)
+    WHERE class = ANY('{{pg_constraint, pg_trigger, pg_policy, pg_rewrite, pg_attrdef}}'::regclass[])
+    OR class = 'pg_class'::regclass AND object <> ALL(%(omitted)s::oid[])
+    OR (class, object) NOT IN (SELECT catalog, id FROM dependent) AND CASE class::regclass
+        WHEN 'pg_cast'::regclass THEN true
+        WHEN 'pg_default_acl'::regclass THEN false
+        WHEN 'pg_namespace'::regclass THEN (SELECT nspname = ANY(%(schemas)s) FROM pg_namespace WHERE oid = object)
+        WHEN 'pg_extension'::regclass THEN (
+            SELECT nspname = ANY(%(shared)s) FROM pg_extension AS e JOIN pg_namespace AS n ON n.oid = extnamespace
+            WHERE e.oid = object
+        )
+        ELSE (pg_identify_object(class, object, 0)).schema IN (SELECT quote_ident(unnest(%(schemas)s::text[])))
+    END
+"""
