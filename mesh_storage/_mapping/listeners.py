@@ -82,7 +82,11 @@ _AFFECTED_CLASSES: dict[str, Callable[[Any], Collection[type] | None]] = {
 They are recognized by name, so that their libraries need not be installed. tests/mapping/extension_cases.py compares
 each entry with a Session, and fails if a library renames what is read here.
 """
-_DELEGATING_METHODS = {"sqlmodel.orm.session.Session.execute", "sqlmodel.orm.session.Session.query"}
+_DELEGATING_METHODS = {
+    "sqlmodel.ext.asyncio.session.AsyncSession.execute",
+    "sqlmodel.orm.session.Session.execute",
+    "sqlmodel.orm.session.Session.query",
+}
 
 
 def ignores_model(listener: Any, mapper: Mapper[Any]) -> bool:

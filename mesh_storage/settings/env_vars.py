@@ -58,7 +58,7 @@ class Variables:
         self._aliases = {name: _list_aliases(field) for name, field in model.model_fields.items()}
 
     def check(self, arguments: Iterable[str], library: Collection[str]) -> None:
-        """Raise `ConfigurationError` for a likely mistake, and warn about the variables that name no setting."""
+        """Raise `ConfigurationError` for a likely mistake, and warn about the environment's unknown variables."""
         known = {*self._aliases}.union(*self._aliases.values())
         if wrong := sorted(name for name in arguments if name not in known and not name.startswith("_")):
             raise ConfigurationError(f"invalid setting {_describe_problems(wrong, known)}")
@@ -72,16 +72,43 @@ class Variables:
         for path in self._files:
             if problem := _find_problem(path, self._config["env_file_encoding"], pattern):
                 raise ConfigurationError(f"invalid setting '{path.name}': {problem}")
-        # In a file, an application's own prefix may also be that of variables which are no concern of the library.
-        given = self._read(self._files if self.prefix == PREFIX else ()) if self.prefix else ()
+        if self.prefix:
+            self._check_unknown(known, library)
+
+    def _check_unknown(self, known: set[str], library: Collection[str]) -> None:
         own = tuple(self._list_names(self._aliases.keys() - library))  # A nested field has longer names.
-        if unknown := [name for name in given if self._is_unknown(name, self.prefix) and not name.startswith(own)]:
-            _warn(tuple(sorted(name.removeprefix(self.prefix) for name in unknown)), frozenset(known), self.prefix)
+
+        def list_unknown(variables: Iterable[str]) -> list[str]:
+            unknown = (name for name in variables if self._is_unknown(name) and not name.startswith(own))
+            return sorted(name.removeprefix(self.prefix) for name in unknown)
+
+        names = {name.upper() for name in known}
+        for path in self._files:
+            unknown = list_unknown(self._read_file(path))
+            if self.prefix != PREFIX:  # The application may have other variables with its prefix, such as APP_HOSTS.
+                long_names = [name.upper() for name in library if len(name) > len("host")]
+                unknown = [name for name in unknown if difflib.get_close_matches(name, long_names, cutoff=0.9)]
+            if unknown:
+                problems = _describe_problems(unknown, names, self.prefix)
+                raise ConfigurationError(f"invalid setting {problems} (correct or remove it in {path.name})")
+        if unknown := list_unknown(_list_set_names(os.environ)):
+            _warn(tuple(unknown), frozenset(known), self.prefix)
+
+    def list_before_url(self, arguments: Collection[str], fields: Iterable[str]) -> list[str]:
+        """Return the fields that an argument or the environment sets, if the URL comes from a later source."""
+        environment = _list_set_names(os.environ)
+
+        def rank(field: str) -> int:
+            if any(name in arguments for name in (field, *self._aliases[field])):
+                return 0
+            return 1 if any(name in environment for name in self._list_names([field])) else 2
+
+        return [field for field in fields if rank(field) < rank("url")]
 
     def check_unread(self, fields: Iterable[str]) -> None:
         """Raise if one of these unset fields has a variable with the library's prefix, which this class ignores."""
         secrets = (file.name.upper() for path in _list_paths(self._config["secrets_dir"]) for file in path.glob("*"))
-        given = {*self._read(self._files or [Path(".env")]), *secrets}
+        given = {*_list_set_names(os.environ), *secrets}.union(*map(self._read_file, self._files or [Path(".env")]))
         for name in fields:
             if f"{PREFIX}{name.upper()}" in given:
                 raise ConfigurationError(
@@ -89,28 +116,22 @@ class Variables:
                     f"{self.prefix}{name.upper()}, and check the env_file and the sources of that class"
                 )
 
-    def check_misnamed_url(self) -> None:
-        """Raise instead of opening the default database, if an unknown variable has the URL of a server."""
-        for name, value in sorted(self._read(self._files).items()):
-            if value.strip().startswith("postgres") and any(self._is_unknown(name, p) for p in (self.prefix, PREFIX)):
-                raise ConfigurationError(
-                    f"'{name}' looks like a database URL but is not a known setting; rename it to {self.prefix}URL"
-                )
-
     def _list_names(self, fields: Iterable[str]) -> list[str]:
         return [name.upper() for field in fields for name in (self.prefix + field, *self._aliases[field])]
 
-    def _is_unknown(self, name: str, prefix: str) -> bool:
-        is_known = name.removeprefix(prefix).lower() in self._aliases or name in self._list_names(self._aliases)
-        return name.startswith(prefix) and not is_known and not name.startswith(f"{prefix}TEST_")
+    def _is_unknown(self, name: str) -> bool:
+        is_known = name.removeprefix(self.prefix).lower() in self._aliases or name in self._list_names(self._aliases)
+        return name.startswith(self.prefix) and not is_known and not name.startswith(f"{self.prefix}TEST_")
 
-    def _read(self, files: Iterable[Path]) -> dict[str, str]:
-        variables: dict[str, str | None] = {}
-        for path in files:
-            with suppress(OSError, UnicodeError):  # `check` reports these errors for the files that the class reads.
-                variables |= dotenv_values(path, encoding=self._config["env_file_encoding"]) if path.is_file() else {}
-        pairs = (*variables.items(), *os.environ.items())
-        return {name.upper(): value for name, value in pairs if value and not is_unset(name, value)}
+    def _read_file(self, path: Path) -> set[str]:
+        with suppress(OSError, UnicodeError):  # `check` reports these errors for the files that the class reads.
+            if path.is_file():
+                return _list_set_names(dotenv_values(path, encoding=self._config["env_file_encoding"]))
+        return set()
+
+
+def _list_set_names(variables: Mapping[str, str | None]) -> set[str]:
+    return {name.upper() for name, value in variables.items() if not is_unset(name, value)}
 
 
 def _list_paths(given: str | Path | Sequence[str | Path] | None) -> list[Path]:

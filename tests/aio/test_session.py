@@ -6,9 +6,9 @@ from sqlalchemy import event, orm
 from sqlalchemy.exc import MissingGreenlet, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 
-from mesh_storage import MeshStorage, Node
+from mesh_storage import ConfigurationError, MeshStorage, Node
 from mesh_storage.aio import AsyncMeshStorage
-from tests.support.helpers import logged, node
+from tests.support.helpers import node
 
 COUNT = sa.select(sa.func.count()).select_from(Node)
 USES = {
@@ -141,18 +141,13 @@ def delete_node(run, url, session_class):
 
 
 @pytest.mark.parametrize("maker", [lambda class_: class_, async_sessionmaker, orm.sessionmaker])
-def test_open_names_the_ignored_methods_of_an_async_class(run, mesh_storage_url, caplog, maker):
-    assert delete_node(run, mesh_storage_url, maker(class_=AsyncRetiring)) == []
-    assert len(logged(caplog, "session_class")) == 1
-    assert "AsyncRetiring: create, delete, tenant. Define overrides in its sync_session_class" in caplog.text
-
-
-def test_sync_api_also_names_the_ignored_methods(mesh_storage_url, caplog):
-    MeshStorage.open(mesh_storage_url, session_class=AsyncRetiring).close()
-    assert len(logged(caplog, "session_class")) == 1
+def test_open_rejects_an_async_class_with_overrides(run, mesh_storage_url, maker):
+    with pytest.raises(ConfigurationError, match="AsyncRetiring overrides delete of AsyncSession"):
+        delete_node(run, mesh_storage_url, maker(class_=AsyncRetiring))
+    with pytest.raises(ConfigurationError, match="AsyncRetiring overrides delete"):
+        MeshStorage.open(mesh_storage_url, session_class=maker(class_=AsyncRetiring))
 
 
 @pytest.mark.parametrize("given", [Retiring, OnlyNamesSyncClass, async_sessionmaker(sync_session_class=Retiring)])
-def test_override_in_the_sync_class_applies_without_a_warning(run, mesh_storage_url, caplog, given):
+def test_override_in_the_sync_class_applies(run, mesh_storage_url, given):
     assert delete_node(run, mesh_storage_url, given) == ["retired"]
-    assert not logged(caplog, "session_class")

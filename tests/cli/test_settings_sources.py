@@ -4,7 +4,6 @@ import os
 
 import pytest
 
-from mesh_storage import MeshStorage
 from mesh_storage.cli import Exit
 from tests.support.platforms import needs_posix
 
@@ -33,21 +32,15 @@ def test_command_reads_an_env_pipe_only_once(call, mesh_storage_url, tmp_path, c
     assert not any(path.is_dir() for path in tmp_path.iterdir())
 
 
-def test_backup_health_and_maintain_say_that_no_url_is_set(call, monkeypatch):
-    with MeshStorage.open("embedded:"):
-        for command in (["backup", "nightly"], ["health"], ["maintain"]):
-            status, fields, error = call(*command, "--json")
-            assert status == Exit.OK
-            assert fields.get("error") is None
-            assert "no URL is set" in error
-            assert "MESH_STORAGE_URL" in error
-        assert call("maintain", "--url=embedded:")[2] == call("health", "--url=embedded:")[2] == ""
-        monkeypatch.setenv("MESH_STORAGE_URL", "embedded:")
-        assert call("backup", "weekly")[2] == ""
+@pytest.mark.parametrize("command", ["upgrade", "backup nightly", "health", "maintain", "config set a 1"])
+def test_command_fails_without_a_url(call, command):
+    status, _, error = call(*command.split())
+    assert status == Exit.CONFIGURATION
+    assert "no database is configured" in error
 
 
 @pytest.mark.parametrize("command", ["backup monday", "nodes list"])
 def test_missing_database_is_blamed_on_the_path_only_if_one_was_given(call, command):
-    status, _, error = call(*command.split())
-    assert (status, "set MESH_STORAGE_URL" in error, "correct the path" in error) == (Exit.UNAVAILABLE, True, False)
+    status, _, error = call(*command.split(), "--url=embedded:")
+    assert (status, "add a path" in error, "correct the path" in error) == (Exit.UNAVAILABLE, True, False)
     assert "correct the path" in call(*command.split(), "--url=embedded:typo")[2]

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import sqlalchemy as sa
 
-from mesh_storage import StorageTimeoutError
+from mesh_storage import InvalidInputError, StorageTimeoutError
 from mesh_storage._adapters.psycopg import large_sends
 from tests.support.both_apis import opener
 from tests.support.platforms import needs_linux
@@ -109,3 +109,10 @@ def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_u
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.count("rejected") == 18
+
+
+@pytest.mark.parametrize("bits", [14_300, 100_000, 30_000_000])
+def test_json_integer_with_too_many_digits_is_rejected_before_it_is_encoded(storage, monkeypatch, bits):
+    monkeypatch.delattr("mesh_storage._postgres.types.jsonb.to_json")
+    with pytest.raises(InvalidInputError, match="an integer with too many digits"):
+        storage.runtime_config.put("k", {"numbers": [1.5, -1 << bits]})

@@ -269,14 +269,31 @@ def test_backup_restore_and_upgrade_reject_transaction_pooling(
     assert cli.main(["schema", "--url", mesh_storage_url]) == cli.Exit.OK
 
 
-def test_transaction_pooling_rejects_options_in_url_and_ignores_pgoptions(
+def test_transaction_pooling_rejects_options_in_url_and_pgoptions(
     opens: Open, pooled: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ConfigurationError, match="options"), opens(f"{pooled}&options=-c%20search_path%3Dx"):
         pass
     monkeypatch.setenv("PGOPTIONS", "-c search_path=nowhere")
-    with opens(pooled) as storage:
-        assert storage.health().ok
+    with pytest.raises(ConfigurationError, match="PGOPTIONS"), opens(pooled):
+        pass
+
+
+@pytest.mark.parametrize("option", ["app.tenant%3Dred", "role%3Dpg_monitor", "search_path%3Dred,public"])
+def test_session_mode_pgbouncer_that_drops_an_option_is_rejected(
+    opens: Open, mesh_storage_url: str, option: str, caplog
+) -> None:
+    more = "pool_mode = session\nignore_startup_parameters = options"
+    with pgbouncer(mesh_storage_url, sessions=4, more=more) as pooled:
+        url = f"{pooled}&options=-c{option}"
+        with pytest.raises(ConfigurationError, match="ignores the connection"), opens(url, transaction_pooling=False):
+            pass
+        with opens(mesh_storage_url, transaction_pooling=False, replica_url=url) as storage:
+            with storage.begin(replica=True, read_only=True) as uow:
+                uow.state.count()
+            assert [record.reason for record in caplog.records if record.event == "replica"] == ["unreachable"]
+        with opens(f"{pooled}&options=-cgeqo%3Don", transaction_pooling=False) as storage:
+            assert storage.state.count() == 0
 
 
 def test_embedded_server_works_with_transaction_pooling_enabled(opens: Open) -> None:

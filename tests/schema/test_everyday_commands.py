@@ -39,11 +39,11 @@ with sa.create_engine(url).connect() as connection:
 """
 
 
-def run_in(directory, url, *arguments):
+def run_in(directory, url, *arguments, status=0):
     variables = os.environ | {"MESH_STORAGE_URL": url}
     line = [sys.executable, "-m", "alembic", *arguments]
     done = subprocess.run(line, cwd=directory, env=variables, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == status, done.stderr
     return done.stderr
 
 
@@ -134,7 +134,7 @@ def test_complete_schema_can_be_stamped(mesh_storage_url):
 @pytest.mark.heavy
 @pytest.mark.guarantee(name="autogenerate")
 @pytest.mark.parametrize(
-    ("metadata", "is_deployed", "warns"),
+    ("metadata", "is_deployed", "fails"),
     [
         ("models.Base.metadata", False, True),
         ("models.Base.metadata", True, False),
@@ -142,13 +142,16 @@ def test_complete_schema_can_be_stamped(mesh_storage_url):
         ("models.Base.metadata, include_object=lambda *_: False", False, False),
     ],
 )
-def test_autogenerate_warns_only_if_it_omits_additions(mesh_storage_databases, tmp_path, metadata, is_deployed, warns):
+def test_autogenerate_fails_instead_of_omitting_additions(
+    mesh_storage_databases, tmp_path, metadata, is_deployed, fails
+):
     with mesh_storage_databases.fresh(with_schema=is_deployed) as url:
         run_in(tmp_path, url, "init", "migrations")
         (tmp_path / "migrations/env.py").write_text(PLAIN_ENV.format(metadata=metadata))
-        assert ("omits your additions to nodes" in run_in(tmp_path, url, "revision", "--autogenerate")) == warns
-    (revision,) = tmp_path.glob("migrations/versions/*.py")
-    assert ("owner" in revision.read_text()) == is_deployed
+        output = run_in(tmp_path, url, "revision", "--autogenerate", status=int(fails))
+    assert ("cannot compare your additions to nodes" in output) == fails
+    revisions = [path.read_text() for path in tmp_path.glob("migrations/versions/*.py")]
+    assert ["owner" in revision for revision in revisions] == ([] if fails else [is_deployed])
 
 
 @pytest.mark.heavy

@@ -43,15 +43,48 @@ def test_settings_ignore_kubernetes_service_and_test_variables(
     assert caplog.records == []
 
 
-@pytest.mark.parametrize("source", ["environment", ".env"])
-def test_unknown_setting_variables_are_ignored_with_one_warning(
-    source: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_unknown_variable_in_env_file_is_rejected() -> None:
+    Path(".env").write_text("MESH_STORAGE_SSL_MODE=hunter2\nMESH_STORAGE_TEST_URL=x\nDEBUG=1\n")
+    with pytest.raises(ConfigurationError, match=r"did you mean 'MESH_STORAGE_SSLMODE'.*remove it in \.env") as error:
+        Settings(url="memory:")
+    assert "hunter2" not in str(error.value)
+
+
+def test_subclass_rejects_only_misspelled_settings_in_env_file() -> None:
+    class Application(Settings, env_prefix="APP_"):
+        pass
+
+    Path(".env").write_text("APP_HOSTS=a,b\nAPP_DEBUG=1\nAPP_DATABASE=mesh\n")
+    assert Application().database == "mesh"
+    Path(".env").write_text("APP_DATABSE=mesh\n")
+    with pytest.raises(ConfigurationError, match="did you mean 'APP_DATABASE'"):
+        Application()
+
+
+@pytest.mark.parametrize("source", ["argument", "environment", "copy"])
+@pytest.mark.parametrize(
+    ("name", "same", "other"),
+    [("host", "db", "test"), ("port", "5433", "5432"), ("database", "prod", "scratch"), ("password", "hush", "other")],
+)
+def test_url_never_overrides_a_setting_with_higher_precedence(monkeypatch, source, name, same, other) -> None:
+    def create(value):
+        if source == "environment":
+            monkeypatch.setenv(f"MESH_STORAGE_{name.upper()}", value)
+            return Settings()
+        return Settings(**{name: value}) if source == "argument" else Settings().model_copy(update={name: value})
+
+    Path(".env").write_text("MESH_STORAGE_URL=postgresql://mesh:hush@db:5433/prod\n")
+    assert create(same).url is not None
+    with pytest.raises(ConfigurationError, match=f"'{name}': it would be ignored") as error:
+        create(other)
+    assert "hush" not in str(error.value)
+    assert Settings(url=None, host="test").url is None
+
+
+def test_unknown_environment_variables_are_ignored_with_one_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    variables = {"MESH_STORAGE_ULR": "hunter2", "mesh_storage_passwort": "hunter2", f"MESH_STORAGE_XYZZY_{source}": "1"}
-    if source == "environment":
-        surround(monkeypatch, **variables)
-    else:
-        Path(".env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+    surround(monkeypatch, MESH_STORAGE_ULR="hunter2", mesh_storage_passwort="hunter2", MESH_STORAGE_XYZZY="1")
     for _ in range(2):
         assert Settings(url=SecretStr("memory:")).password is None
     (warning,) = caplog.records
@@ -59,7 +92,7 @@ def test_unknown_setting_variables_are_ignored_with_one_warning(
     said = warning.getMessage()
     assert "'MESH_STORAGE_ULR': no such setting; did you mean 'MESH_STORAGE_URL'?" in said
     assert "'MESH_STORAGE_PASSWORT': no such setting; did you mean 'MESH_STORAGE_PASSWORD'?" in said
-    assert f"'MESH_STORAGE_XYZZY_{source.upper()}': no such setting" in said
+    assert "'MESH_STORAGE_XYZZY': no such setting" in said
     assert "hunter2" not in said
 
 

@@ -16,6 +16,10 @@ one of these groups:
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from mesh_storage.errors import ConfigurationError
 
 DEFAULTS = {
     # Warnings must reach the client, because the server uses a warning to report a commit that has not reached a
@@ -71,6 +75,10 @@ OPTIONS_ARRIVED = "SELECT source = 'client' FROM pg_settings WHERE name = 'array
 A connection pooler may be configured to drop the options.
 """
 
+CURRENT = "SELECT name, current_setting(name, true) FROM unnest(%s::text[]) AS name"
+_TIMEOUTS = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout")
+_ADDED_LATER = {"synchronous_commit": "on", "plan_cache_mode": "force_custom_plan"}
+
 _OPTION = re.compile(r"(?:-c\s*|--)([A-Za-z_.-]+)\s*=\s*((?:\\.|\S)*)")
 
 
@@ -83,6 +91,22 @@ def in_options(options: str) -> dict[str, str]:
     return {
         name.replace("-", "_").casefold(): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)
     }
+
+
+def of_user(options: str) -> dict[str, str]:
+    """Return the parameters of a connection's `options` that the library has not set itself."""
+    own = {*_TIMEOUTS, *DEFAULTS, *REQUIRED, *OF_SESSIONS}
+    given = in_options(options.replace(READ_COMMITTED, ""))
+    return {name: value for name, value in given.items() if name not in own and _ADDED_LATER.get(name) != value}
+
+
+def check_applied(requested: Mapping[str, str], current: Iterable[Any]) -> None:
+    """Raise unless the rows of `CURRENT` have the requested values."""
+    if dropped := [name for name, value in current if value != requested[name]]:
+        raise ConfigurationError(
+            f"a pooler ignores the connection options {', '.join(dropped)} of the URL, PGOPTIONS or the service file; "
+            "log in as a role that has them (ALTER ROLE ... SET), set them in a listener, or connect directly"
+        )
 
 
 def for_proxy(options: str) -> list[str]:

@@ -26,6 +26,7 @@ class Server:
     """The replicas listed in `replica_url`, one per host."""
     replicas_in_order: bool = False
     """Whether the replicas are tried in the listed order instead of in random order."""
+    is_replica: bool = False
     is_pending: bool = False
     """Whether this stands for a bundled server that has not been started yet."""
     is_distributed: bool = False

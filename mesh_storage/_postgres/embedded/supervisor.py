@@ -34,6 +34,8 @@ from typing import TYPE_CHECKING, Any
 
 READY = "ready"
 PORT = 5432
+OWN_DIRECTORY = Path("/proc/self/cwd")
+"""Linux's path to the working directory, which needs no permission on the parents of that directory."""
 _SOCKET = f".s.PGSQL.{PORT}"
 _STARTS_IN_A_ROW = 10
 _RESTARTS_IN_A_ROW = 3
@@ -164,13 +166,27 @@ class Clients:
 class Supervisor:
     """Manages a server, its clients and its files. If run as root, `account` is the server's uid and gid."""
 
-    def __init__(self, home: str, sockets: str, programs: str, account: list[int], *, temporary: bool) -> None:
+    def __init__(
+        self,
+        home: str,
+        sockets: str,
+        programs: str,
+        account: list[int],
+        *,
+        temporary: bool,
+        copy: str | None,
+        is_hidden: bool,
+    ) -> None:
         self._home = Path(home)
         self._sockets = Path(sockets)
         self._programs = Path(programs)
         self._data = self._home / "data"
         self._account = account
         self._temporary = temporary
+        self._is_hidden = is_hidden
+        """Whether a parent directory of the data is closed to the account."""
+        self._copy = copy
+        """The directory with a copy of the programs, if the account cannot reach the installed ones."""
         self._users = Clients(self._is_running)
         self._server: subprocess.Popen[bytes] | None = None
         self._complaint = ""
@@ -207,7 +223,8 @@ class Supervisor:
             except subprocess.TimeoutExpired:
                 self._server.send_signal(signal.SIGQUIT)
                 self._server.wait()
-        shutil.rmtree(self._sockets, ignore_errors=True)
+        for directory in filter(None, (self._sockets, self._copy)):
+            shutil.rmtree(directory, ignore_errors=True)
         if self._temporary:
             shutil.rmtree(self._home, ignore_errors=True)
         else:
@@ -251,7 +268,7 @@ class Supervisor:
         options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-instructions"]
         # By default, autovacuum runs only once a minute, and deleted rows take up space until then.
         options += ["--no-sync"] if self._temporary else ["--set", "autovacuum_naptime=10s"]
-        _, errors = self._launch("initdb", *options, "--pgdata", unfinished, stderr=subprocess.PIPE).communicate()
+        _, errors = self._launch("initdb", unfinished, *options, stderr=subprocess.PIPE).communicate()
         if not (unfinished / "PG_VERSION").exists():
             raise ChildProcessError(f"initdb failed: {errors.decode(errors='replace').strip()[-2000:]}")
         unfinished.replace(self._data)
@@ -289,7 +306,7 @@ class Supervisor:
     def _launch_server(self) -> subprocess.Popen[bytes]:
         # The socket directory option is a list, so quote the path, which may contain any character.
         directories = '"' + str(self._sockets).replace('"', '""') + '"'
-        options = ["-D", str(self._data), "-k", directories, "-p", str(PORT)]
+        options = ["-k", directories, "-p", str(PORT)]
         for parameter in (*_PARAMETERS, *(_TEMPORARY_PARAMETERS if self._temporary else ())):
             options += ["-c", parameter]
         # All PostgreSQL processes inherit the file lock on `server.lock`.
@@ -304,9 +321,9 @@ class Supervisor:
             for stale in (self._data / "postmaster.pid", self._sockets / _SOCKET, self._sockets / f"{_SOCKET}.lock"):
                 stale.unlink(missing_ok=True)
             with (self._home / "server.log").open("ab") as log:
-                return self._launch("postgres", *options, stdout=log, stderr=log, pass_fds=[lock.fileno()])
+                return self._launch("postgres", self._data, *options, stdout=log, stderr=log, pass_fds=[lock.fileno()])
 
-    def _launch(self, program: str, *arguments: str | Path, **options: Any) -> subprocess.Popen[Any]:
+    def _launch(self, program: str, data: Path, *arguments: str, **options: Any) -> subprocess.Popen[Any]:
         """Start a PostgreSQL binary under the server's OS account."""
         if self._account:
             user, group = self._account
@@ -314,7 +331,12 @@ class Supervisor:
         # The cluster uses no locale. On macOS, looking up a missing or invalid one can start a thread, and PostgreSQL
         # then exits with "postmaster became multithreaded during startup".
         environment = {**os.environ, "LC_ALL": "C"}
-        return subprocess.Popen([self._programs / program, *arguments], env=environment, **options)
+        return subprocess.Popen(
+            [self._programs / program, "-D", OWN_DIRECTORY if self._is_hidden else data, *arguments],
+            cwd=data if self._is_hidden else None,
+            env=environment,
+            **options,
+        )
 
     def _make_directory(self, path: Path) -> None:
         path.mkdir(mode=0o700)
@@ -360,7 +382,8 @@ def _orphan(data: Path) -> int | None:
         # An unrelated process may have reused the PID, so check its command line. The server may have been started
         # through another path to the same directory, as with /tmp and /private/tmp on macOS.
         for directory in (str(data), recorded):
-            if data.samefile(directory) and _is_server(int(process), directory):
+            place = f"/proc/{process}/cwd" if directory == str(OWN_DIRECTORY) else directory
+            if data.samefile(place) and _is_server(int(process), directory):
                 return int(process)
     return None
 

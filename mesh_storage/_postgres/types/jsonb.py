@@ -32,9 +32,6 @@ _DECODE_BATCH_SIZE = 2**18
 _EXPONENT_FROM = 1e16
 """`repr()` and `json` write floats of this magnitude or greater with an exponent."""
 
-_INTEGER_LIMIT = 10**4300
-"""Integers of this magnitude or greater exceed Python's limit on integer string conversion."""
-
 _sorted = json.JSONEncoder(sort_keys=True).encode
 
 
@@ -174,14 +171,11 @@ def _check(values: Iterable[JSON], field: str, depth: int) -> bool:
         kind = _kind(value)
         if kind is str:
             check_text(value, field)
-        elif kind is int:
-            if not -_INTEGER_LIMIT < value < _INTEGER_LIMIT:
-                raise InvalidInputError(f"{field} contains an integer with too many digits", field=field)
         elif kind is float:
             if not math.isfinite(value):
                 raise InvalidInputError(f"{field} contains {value}, which is not a JSON value", field=field)
             exponents |= abs(value) >= _EXPONENT_FROM or (not value and math.copysign(1, value) < 0)
-        elif kind is not bool and value is not None:
+        elif kind not in (bool, int) and value is not None:
             exponents |= _check(_members(value, kind, field, depth), field, depth - 1)
     return exponents
 

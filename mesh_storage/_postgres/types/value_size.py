@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import pickle
+import re
 from collections.abc import Collection, Iterable
 from itertools import chain, islice, repeat
 from typing import Any, NoReturn, cast
@@ -21,7 +22,13 @@ MAX_VALUE_BYTES = 2**28 - 1
 MAX_STATEMENT_BYTES = 2**30 - 2**20
 """Maximum size of one parameter. The server closes the connection if a message exceeds 1 GiB."""
 
+_INTEGER_LIMIT = 10**4300
+"""Integers of this magnitude or greater exceed Python's limit on integer string conversion."""
+
 _SMALL_BYTES = 2**23
+_LONG_INTEGER = re.compile(rb"(?s)\x8b.(?:[\x06-\xff]\x00|.[\x01-\x7f])\x00")
+"""Matches pickle's opcode LONG4 with at least `_LONG_INTEGER_BYTES`. Encoding such an integer takes quadratic time."""
+_LONG_INTEGER_BYTES = 1536
 _MEMBER_BYTES = 4
 """The storage overhead in bytes of each key, value and container in jsonb."""
 _NUMBER_BYTES = 6
@@ -47,13 +54,13 @@ class _BuiltinPickler(pickle.Pickler):
 
 
 class _Counter:
-    """A file-like object that discards its input and raises `ValueError` after `_SMALL_BYTES` bytes."""
+    """A file-like object that discards its input and raises `ValueError` after `_SMALL_BYTES` or a long integer."""
 
     size = 0
 
     def write(self, data: Any, /) -> None:
         self.size += len(data)
-        if self.size > _SMALL_BYTES:
+        if self.size > _SMALL_BYTES or (self.size > _LONG_INTEGER_BYTES and _LONG_INTEGER.search(data)):
             raise ValueError
 
 
@@ -97,6 +104,8 @@ class _Measurer:
     def size(self, item: Any, depth: int = MAX_DEPTH) -> int:
         """Return the size of a value. If the size exceeds `MAX_VALUE_BYTES`, the result may be only a lower bound."""
         if not isinstance(item, (str, *_CONTAINERS)):
+            if isinstance(item, int) and not -_INTEGER_LIMIT < item < _INTEGER_LIMIT:
+                raise InvalidInputError(f"{self._field} contains an integer with too many digits", field=self._field)
             return _scalar_size(item)
         if isinstance(item, str) and item.isascii():
             return len(item)

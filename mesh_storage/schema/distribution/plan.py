@@ -30,9 +30,9 @@ COLUMNS: Mapping[str, str] = {
 """The distributed tables and their distribution columns. All other tables stay on the coordinator."""
 COPIED_ONLINE = (MESSAGES, OUTCOMES)
 """The tables that grow with the history, and are therefore copied by logical replication."""
-LOCAL = tuple(name for name in table_names.TABLES if name not in COLUMNS)
+LOCAL = tuple(name for name in table_names.TABLES if name not in (*COLUMNS, table_names.COMMITS))
 """The tables that stay on the coordinator. They are added to the Citus metadata so that commits are atomic across all
-tables."""
+tables. A distributed database stores no commit tokens."""
 
 # Use Citus's sequential mode. In the default mode, a transaction that has run a multi-shard statement can no longer
 # write to a table that a foreign key references.
