@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -130,7 +130,7 @@ def prepare_for_load(existing: Existing, foreign_keys: _Dropped, report: Report)
     violations: dict[str, psycopg.Error] = {}
     for number, (name, create) in enumerate(keys, len(indexes) + 1):
         try:
-            with connection.transaction():
+            with suppress(psycopg.errors.DuplicateObject), connection.transaction():  # A partition may inherit it.
                 execute(connection, create)
         except psycopg.errors.ForeignKeyViolation as error:
             violations[name] = error

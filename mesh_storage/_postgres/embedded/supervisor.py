@@ -223,8 +223,9 @@ class Supervisor:
             except subprocess.TimeoutExpired:
                 self._server.send_signal(signal.SIGQUIT)
                 self._server.wait()
-        for directory in filter(None, (self._sockets, self._copy)):
-            shutil.rmtree(directory, ignore_errors=True)
+        shutil.rmtree(self._sockets, ignore_errors=True)
+        if self._copy:
+            shutil.rmtree(self._copy, ignore_errors=True)
         if self._temporary:
             shutil.rmtree(self._home, ignore_errors=True)
         else:
