@@ -33,7 +33,7 @@ _LAST = ("TRIGGER", "RULE", "COMMENT", "MATERIALIZED VIEW DATA")
 """The entries that follow the library's migrations, which a trigger must not see, and a rule could block."""
 _PARTS = ("COMMENT", "DEFAULT", "SEQUENCE OWNED BY", "INDEX ATTACH")
 """The entries that complete another entry's object, and apply only if that object is new."""
-OPTIONAL_OBJECTS = re.compile(
+_OPTIONAL_OBJECTS = re.compile(
     r"idx_mesh_(consensus_log_(term|index|term_index)|node_state_node_id|routing_table_destination|runtime_config_key"
     r"|messages_(timestamp|from_to|to_node|from_node)|state_key)|nodes_mesh_id_node_name_idx"
     r"|mesh_mesh_id_check|nodes_node_id_check|routes_route_id_check"
@@ -72,6 +72,7 @@ _EXISTING = """
     ) AS objects (catalog, namespace, name) LEFT JOIN pg_namespace ON oid = namespace
     WHERE nspname IS DISTINCT FROM 'pg_catalog'
 """
+_PG_CLASS = 1259
 _PG_CONSTRAINT = 2606
 
 
@@ -183,13 +184,15 @@ class ArchiveLoader:
             return entry.name.partition("(")[0] in self._trigger_functions
         if entry.kind == "TRIGGER":
             return last_word in library_triggers.TRIGGERS
-        if OPTIONAL_OBJECTS.fullmatch(last_word):
+        if _OPTIONAL_OBJECTS.fullmatch(last_word):
             return self._created.isdisjoint(entry.dependencies)
         name = (entry.namespace, table if entry.kind == "CONSTRAINT" else entry.name)
         return entry.kind in ("TABLE", "CONSTRAINT") and self._selection.tables.get(name, name) != name
 
     def _exists(self, entry: Entry) -> bool:
-        return (entry.catalog, entry.namespace, entry.name) in self._existing
+        # A revision has replaced a unique constraint with an index of the same name.
+        index = (_PG_CLASS, entry.namespace, entry.name.rpartition(" ")[2] if entry.kind == "CONSTRAINT" else None)
+        return (entry.catalog, entry.namespace, entry.name) in self._existing or index in self._existing
 
     def _is_due(self, entry: Entry) -> bool:
         if entry.kind == "TABLE ATTACH":
@@ -222,7 +225,7 @@ class ArchiveLoader:
         """Postpone the check constraints that an existing table lacks. They are part of its entry."""
         for match in dump_script.CHECK.finditer(table.sql):
             (name,) = dump_script.split_identifiers(match[1].decode())
-            if not OPTIONAL_OBJECTS.fullmatch(name):
+            if not _OPTIONAL_OBJECTS.fullmatch(name):
                 sql = b"ALTER TABLE %b ADD %b" % (quoted(table.namespace, table.name).encode(), match[0])
                 check = Entry(f"{table.name} {name}", "CHECK CONSTRAINT", sql, table.namespace, catalog=_PG_CONSTRAINT)
                 self._postponed.append(check)

@@ -18,7 +18,7 @@ from mesh_storage import (
 )
 from mesh_storage._blocking import engine
 from mesh_storage._postgres.connect.target import Server
-from mesh_storage.backup import archive, client_tools
+from mesh_storage.backup import client_tools
 from mesh_storage.cli import Exit, main
 from tests.backup.helpers import definition, downgrade, find_matching_tools, run, server_of, texts
 
@@ -279,17 +279,12 @@ def test_backup_leaves_out_a_providers_schema_except_for_what_the_application_ne
 
 
 @pytest.mark.heavy
-def test_restore_knows_every_object_that_a_revision_has_dropped(source):
-    query = """
-        SELECT relname FROM pg_class WHERE oid >= 16384 AND relnamespace = 'public'::regnamespace
-        UNION SELECT conname FROM pg_constraint WHERE oid >= 16384 AND contype <> 'n'
-        UNION SELECT proname FROM pg_proc WHERE oid >= 16384 UNION SELECT tgname FROM pg_trigger WHERE NOT tgisinternal
-    """
+def test_backup_of_an_earlier_revision_adds_no_object_to_the_current_schema(source, bare, tmp_path):
     server = server_of(source)
-    current, earlier = {*texts(server, query)}, set()
-    before = definition(server)
+    schema.deploy.upgrade_server(bare)
+    before = definition(bare)
     for revision in reversed(schema.revisions()[13:-1]):
         downgrade(server, revision)
-        earlier.update(texts(server, query))
-    assert definition(server) != before
-    assert [name for name in earlier - current if not archive.OPTIONAL_OBJECTS.fullmatch(name)] == []
+        backup.backup(server, tmp_path / revision)
+        backup.restore(bare, tmp_path / revision)
+        assert definition(bare) == before, revision
