@@ -9,7 +9,8 @@ from typing import Any
 
 from sqlalchemy.orm import Mapper
 
-from mesh_storage._adapters.sqlalchemy import INSTANCE_EVENT_WRAPPER, get_listeners
+from mesh_storage._adapters.sqlalchemy import INSTANCE_EVENT_WRAPPER, events_of, get_listeners
+from mesh_storage.models.join_keys import reveal_hash
 
 READS, WRITES = ALL_CALLS = "reads", "writes"
 
@@ -76,6 +77,9 @@ _AFFECTED_CLASSES: dict[str, Callable[[Any], Collection[type] | None]] = {
     "sqlalchemy_utils.proxy_dict.expire_proxy_dicts": lambda _: (),
     # The library's own listener only concerns objects that a Session reloads.
     "mesh_storage._mapping.session_path.bulk_refresh.note_refresh": lambda _: (),
+    # These only concern meshes that were read, which the fast path does not write.
+    "mesh_storage.models.join_keys.reveal_hash": lambda _: (),
+    "mesh_storage.models.join_keys.hide_hash": lambda _: (),
 }
 """For each known listener, a function that returns the classes on whose objects it acts, or None if that is unknown.
 
@@ -101,6 +105,12 @@ def ignores_model(listener: Any, mapper: Mapper[Any]) -> bool:
     if not classes:
         return classes is not None
     return not any(issubclass(mapper.class_, other) or issubclass(other, mapper.class_) for other in [*classes])
+
+
+def has_insert_listener(mapper: Mapper[Any]) -> bool:
+    """Return whether the application listens for `before_insert`, where it may still set or convert values."""
+    listeners = events_of(mapper).before_insert
+    return bool(listeners) and any(listener is not reveal_hash for listener in listeners)
 
 
 def only_delegates(method: object) -> bool:

@@ -31,8 +31,6 @@ _POLL_S = 0.25
 """Maximum seconds between acquisition attempts, so that a released lease is noticed quickly."""
 _MAX_ATTEMPT_S = 5.0
 _MIN_ATTEMPT_S = 1.0
-_MAX_UNREADABLE = 3
-"""One conflict with an unreadable entry proves nothing, because its holder may just have released it."""
 
 
 class AsyncLease:
@@ -106,7 +104,6 @@ class AsyncLease:
         end = None if self._wait is None else now() + self._wait
         waiter = AsyncWaiter(self._pool, _POLL_S)
         last_error: MeshStorageError | None = None
-        has_warned = False
         while True:
             try:
                 if await waiter.should_query():
@@ -116,15 +113,6 @@ class AsyncLease:
                     message = f"lease {self._name!r} is held by another holder; retry, or increase `wait`"
                     last_error = ConflictError(message, actual=present.version, holder=present.value)
                     waiter.mark_valid(present.expires_at or MAX_TIME)
-            except ConflictError as error:
-                if end is None and not has_warned:  # No error will ever explain this wait.
-                    logger.warning(
-                        "lease %r is taken, probably by another tenant; use names that are unique across tenants",
-                        self._name,
-                        extra={"event": "lease", "lease": self._name},
-                    )
-                    has_warned = True
-                last_error = error
             except MeshStorageError as error:
                 # Timeouts and outages are retried. So is a commit that the synchronous standby did not confirm. In that
                 # case `_acquire` has already released the lease, so the retry is safe.
@@ -141,11 +129,10 @@ class AsyncLease:
         """Acquire the lease and return None, or return the current holder's entry.
 
         Raises:
-            ConflictError: The name is repeatedly taken by an entry that cannot be read.
+            ConflictError: The name is taken by an entry that row-level security hides.
         """
         max_timeout = min(_MAX_ATTEMPT_S, self._ttl.total_seconds())
-        unreadable = 0
-        while unreadable < _MAX_UNREADABLE:
+        while True:
             left = max_timeout if end is None else min(max_timeout, end - now())
             timeout = max(_MIN_ATTEMPT_S, left)
             # Read first, because even an upsert that changes nothing locks the row and uses a transaction ID.
@@ -154,22 +141,31 @@ class AsyncLease:
             if present is not None and not self._is_in_doubt(present):
                 return present
             try:
-                if present is not None:
-                    async with self._unit_of_work(timeout, autocommit=True) as uow:
-                        await uow.state.delete(self._name, if_version=present.version)
-                await self._acquire(timeout)
-            except ConflictError as error:  # Another process has acquired the lease first.
-                unreadable = 0 if error.actual else unreadable + 1
+                if await self._try_acquire(present, timeout):
+                    return None
             except MeshStorageError as error:
                 if not has_met_hidden_row(error):
                     raise
-                break
-            else:
-                return None
-        raise ConflictError(
-            f"lease {self._name!r} is taken, probably by a holder that row-level security hides from this role; "
-            "use names that are unique across tenants"
-        )
+                raise ConflictError(
+                    f"lease {self._name!r} is taken by a holder that row-level security hides from this role; "
+                    "use names that are unique across tenants"
+                ) from error
+
+    async def _try_acquire(self, in_doubt: StateEntry | None, timeout: float) -> bool:
+        """Acquire the lease, or return False if another process has acquired it first."""
+        try:
+            if in_doubt is not None:
+                async with self._unit_of_work(timeout, autocommit=True) as uow:
+                    await uow.state.delete(self._name, if_version=in_doubt.version)
+            await self._acquire(timeout)
+        except ConflictError as error:
+            if not error.actual:
+                # The entry was released just now, or is hidden. An unconditional write fails only if it is hidden.
+                async with self._unit_of_work(timeout) as uow:
+                    await uow.state.put(self._name, self._holder, ttl=self._ttl)
+                    await uow.rollback()
+            return False
+        return True
 
     def _is_in_doubt(self, present: StateEntry) -> bool:
         # After a failover, another holder may get the same version.

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterable, Mapping
+from datetime import datetime
 from typing import Any, Self
 from weakref import WeakKeyDictionary, WeakMethod
 
-from mesh_storage._features.changefeed.mirror_view import Mirrored, MirroredAggregate, Snapshot
+from mesh_storage._features.changefeed.mirror_view import Expiries, Mirrored, MirroredAggregate, Snapshot
 from mesh_storage._features.changefeed.types import Watchable, name_of
 from mesh_storage._postgres.spool import Spool
 from mesh_storage._postgres.transaction.outage import track_watch
 from mesh_storage._util import clock
 from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
-from mesh_storage._util.fork_safety import Process
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for_event
 from mesh_storage.aio._loops.watch import AsyncWatch
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
+from mesh_storage.models import ConfigEntry, StateEntry
+
+_MIN_EXPIRY_DELAY_S = 0.05
+"""Entries that expire within this time share one poll, and one copy of their table."""
 
 
 class AsyncMirror(Mirrored):
@@ -39,7 +44,9 @@ class AsyncMirror(Mirrored):
         """The mapping that lookups use. A mirror of one table replaces this mapping on every change, while a mirror of
         several tables never replaces it."""
         self._outage = track_watch()
-        self._process = Process.current
+        self._expiries = Expiries()
+        self._pid = os.getpid()
+        """The process that follows the changes. A fork hook would not run in uWSGI's workers."""
         self._following: AsyncPeriodicTask | None = None
         self._has_ended = False
         self._next_change = self._last_awaited = asyncio.Event()
@@ -47,15 +54,20 @@ class AsyncMirror(Mirrored):
         """Maps each thread or task that has waited for a change to the event that signals the next change."""
 
     def snapshot(self) -> Snapshot:
-        """Return an immutable snapshot of the current content, for several lookups that must be consistent."""
+        """Return an immutable snapshot of the current content, for several lookups that must be consistent.
+
+        Raises:
+            ClosedError: This process is a forked child.
+        """
         if not self._tables:
             raise MeshStorageError("this mirror has not been filled yet: use it in a `with` block")
+        self._check_process()
         return self._tables if self._kinds else self._tables[self._names[0]]
 
     def __getitem__(self, key: Any) -> Any:
-        # The mapping is also empty before the mirror has been loaded. In that case, `snapshot()` raises an error that
-        # says so.
-        return (self._entries or self.snapshot())[key]
+        # The mapping is also empty before the mirror has been loaded. In that case, and in a forked child, `snapshot()`
+        # raises an error that says so.
+        return (self._entries if self._entries and self._pid == os.getpid() else self.snapshot())[key]
 
     @property
     def age(self) -> float:
@@ -94,6 +106,7 @@ class AsyncMirror(Mirrored):
         """
         if self._following is not None:
             raise MeshStorageError("this mirror was used before; call mirror() again for another one")
+        self._pid = os.getpid()
         pause = 0.0
         while not self._tables:
             await asyncio.sleep(pause)
@@ -107,7 +120,7 @@ class AsyncMirror(Mirrored):
     async def __aexit__(self, *_: object) -> None:
         """Stop following changes. The mirror keeps its last content."""
         # In a forked child, the background task belongs to the parent process.
-        if self._following is None or self._process.is_inherited:
+        if self._following is None or self._pid != os.getpid():
             return
         try:
             await self._following.stop()
@@ -124,8 +137,9 @@ class AsyncMirror(Mirrored):
 
     async def _poll(self) -> float:
         """Fetch and apply changes, and return the seconds until the next poll."""
-        if not await self._watch.should_query():
-            return self._watch.waiter.next_delay
+        # An entry that is due may have been extended since the last poll, so ask the database before dropping it.
+        if not await self._watch.should_query() and self._expiries.find_delay() > 0:
+            return self._limit_delay(self._watch.waiter.next_delay)
         with Spool() as spool:
             try:
                 await self._watch.poll(spool)
@@ -133,35 +147,70 @@ class AsyncMirror(Mirrored):
                 self._watch.cursor = None
                 return 0.0
             except MeshStorageError as error:
-                return self._outage.pause(error)
+                pause = self._outage.pause(error)
+                self._publish({}, None, has_changed=False)
+                return self._limit_delay(pause)
             self._outage.over()
             await self._apply_changes(spool)
-        return self._watch.waiter.next_delay
+        return self._limit_delay(self._watch.waiter.next_delay)
+
+    def _limit_delay(self, delay: float) -> float:
+        return min(delay, max(self._expiries.find_delay(), _MIN_EXPIRY_DELAY_S))
 
     async def _apply_changes(self, spool: Spool) -> None:
         """Build a new snapshot with all spooled changes, then publish it atomically."""
         updated: dict[str, Snapshot] = {}
-        if self._watch.cursor is None:
+        if has_changed := self._watch.cursor is None:
             updated = {name: Snapshot() for name in self._names}
+            self._expiries.clear()
         for part in self._watch.parts(spool):
             for change in part.changes:
-                entries = updated.get(change.aggregate)
-                if entries is None:
-                    entries = updated[change.aggregate] = Snapshot(self._tables[change.aggregate])
+                entries = self._copy_once(updated, change.aggregate)
+                has_changed = has_changed or not _is_same_version(entries.get(change.key), change.entry)
                 entries.take(change.key, change.entry)
+                self._expiries.note(change.aggregate, change.key, change.entry)
             await asyncio.sleep(0)  # Yield, so that a large batch does not block other work.
+        now = self._watch.cursor and self._watch.cursor.now
+        assert now is not None, "a poll reads the database's time"
+        self._expiries.set_clock(now)
+        self._publish(updated, now, has_changed=has_changed)
+
+    def _publish(self, updated: dict[str, Snapshot], now: datetime | None, *, has_changed: bool) -> None:
+        """Replace these tables, and drop the entries that have expired. `now` is None if the database is away."""
+        for name, key in self._expiries.pop_expired(now):
+            self._copy_once(updated, name).take(key, None)
+            has_changed = True
         if updated:
             self._tables = Snapshot({**self._tables, **updated})
             self._entries = self._kinds or self._tables[self._names[0]]
+        if has_changed:
             changed, self._next_change = self._next_change, asyncio.Event()
             changed.set()
+
+    def _copy_once(self, updated: dict[str, Snapshot], name: str) -> Snapshot:
+        if name not in updated:
+            updated[name] = Snapshot(self._tables[name])
+        return updated[name]
 
     def _end(self) -> None:
         self._has_ended = True
         self._next_change.set()
 
     def _check_open(self) -> None:
-        if self._has_ended or self._process.is_inherited:
+        self._check_process()
+        if self._has_ended:
+            raise ClosedError("this mirror has stopped following changes; open a new mirror")
+
+    def _check_process(self) -> None:
+        if self._pid != os.getpid():
             raise ClosedError(
-                "this mirror has stopped following changes, or was inherited from the parent process; open a new mirror"
+                "this mirror was inherited from the parent process, and does not follow changes here; open a new "
+                "mirror after the fork, or take a snapshot() before it"
             )
+
+
+def _is_same_version(old: object, new: object) -> bool:
+    """Return whether a change only has a new expiry time, or deletes an entry that the mirror does not have."""
+    if isinstance(old, (StateEntry, ConfigEntry)) and isinstance(new, (StateEntry, ConfigEntry)):
+        return old.version == new.version
+    return old is new

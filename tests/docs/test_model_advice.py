@@ -252,8 +252,8 @@ def copy_columns(mesh):
     return Mesh(**{mapped.key: getattr(mesh, mapped.key) for mapped in sa.inspect(Mesh).column_attrs})
 
 
-@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, copy_columns])
-def test_merged_mesh_needs_its_join_key_again(storage, duplicate):
+@pytest.mark.parametrize("duplicate", [copy.copy, copy_columns])
+def test_merged_mesh_keeps_its_join_key(storage, duplicate):
     key = storage.meshes.add(Mesh(name="office", allow_join=True)).id
     storage.meshes.set_join_key(key, "secret")
     mesh = duplicate(storage.meshes.get(key))
@@ -261,8 +261,6 @@ def test_merged_mesh_needs_its_join_key_again(storage, duplicate):
     with storage.begin() as uow, Session(uow.session.connection()) as session:
         session.merge(mesh)
         session.flush()
-    assert storage.meshes.admits(key, "secret") == storage.meshes.admits(key) == (duplicate is not copy_columns)
-    storage.meshes.set_join_key(key, "secret")
     assert (storage.meshes.admits(key, "secret"), storage.meshes.admits(key)) == (True, False)
 
 

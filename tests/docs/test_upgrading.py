@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, mapped_column
 
-from mesh_storage import InvalidInputError, LogEntry, Mesh, MeshStorage, Message, Node, schema
+from mesh_storage import ConfigurationError, InvalidInputError, LogEntry, Mesh, MeshStorage, Message, Node, schema
 from mesh_storage.testing import RouteFactory
 from tests.docs.conftest import DOCS, run
 from tests.support.schema_helpers import Connection
@@ -287,13 +287,14 @@ def test_steps_from_0_10_2_repair_a_join_key_a_replaced_row_and_a_savepoint(stor
     (previous := tmp_path / "previous").mkdir()
     extract_commit(RELEASES["0.10.2"][0], previous)
     assert run_program(previous) == ["revoked"]
-    assert run_program(tmp_path) == ["new", "added"]
 
     ((mesh_id, _),) = run_check(raw, "Meshes that lost their join key")
-    assert storage.meshes.admits(mesh_id, "a guess")
+    with pytest.raises(ConfigurationError):
+        storage.meshes.admits(mesh_id, "a guess")
     storage.meshes.set_join_key(mesh_id, "secret")
     assert not storage.meshes.admits(mesh_id, "a guess")
     assert run_check(raw, "Meshes that lost their join key") == []
+    assert run_program(tmp_path) == ["new", "added"]
 
 
 COPY_A_LOG = """

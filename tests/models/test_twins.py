@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm.exc import StaleDataError
 
-from mesh_storage import MeshStorage
+from mesh_storage import InvalidInputError, MeshStorage
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models.inspection import public_name
 from tests.support.helpers import listening
@@ -204,17 +204,18 @@ ORIGINS = [
     "rolled back after a flush",
     "rolled back after add",
 ]
-HIDDEN = "Repositories hide a mesh's `join_key_hash` and a log entry's `data`"
+HIDDEN = "Repositories hide a mesh's `join_key_hash`"
 INSTANT_DEFAULTS = "An id or a column default that an `init` listener sets has no history"
 
 
 def explain(origin, use, subject, name, *, is_own_session):
     """Return the intended difference that a differing fact belongs to, if any."""
-    if name in ("join_key_hash", "data") and origin in ("read by a repository", "rolled back after add"):
-        is_dropped = use in (merge, deep_copy, bulk_save) or (is_own_session and use in (add, clone, replace))
-        if subject.startswith("history") or (subject == "row" and is_dropped):
-            return HIDDEN
-    if name in ("join_key_hash", "data") and (use, subject) == (edit, "history after") and not is_own_session:
+    is_hidden = name == "join_key_hash" and origin in ("read by a repository", "rolled back after add")
+    if is_hidden and (subject.startswith("history") or (subject == "row" and use is bulk_save)):
+        return HIDDEN
+    if name == "join_key_hash" and (use, subject) == (replace, "row") and is_own_session:
+        return HIDDEN  # SQLAlchemy would keep the deleted row's key.
+    if name == "join_key_hash" and (use, subject) == (edit, "history after") and not is_own_session:
         return HIDDEN
     return None
 
@@ -227,10 +228,15 @@ def test_model_differs_from_its_twin_only_as_intended(request, storage, run, mod
         return run(lambda session: trial.observe(session, entity, use))
 
     is_own_session = "uow" not in request.node.callspec.params["run"]
+    has_hidden = any(mapped.deferred for mapped in sa.inspect(model).column_attrs)
     unintended = []
     explanations = set()
     for origin in ORIGINS:
         for use in USES:
+            if has_hidden and (origin, use) == ("read by a repository", deep_copy):
+                with pytest.raises(InvalidInputError, match="join key"):
+                    observe(model, origin, use)
+                continue
             ours, twin = (observe(cls, origin, use) for cls in (model, TWINS[model]))
             for fact in (fact for fact in ours | twin if ours.get(fact) != twin.get(fact)):
                 if explanation := explain(origin, use, *fact, is_own_session=is_own_session):
@@ -238,7 +244,6 @@ def test_model_differs_from_its_twin_only_as_intended(request, storage, run, mod
                 else:
                     unintended.append(f"{origin}, {use.__name__}, {fact}: {ours.get(fact)} != {twin.get(fact)}")
     assert not unintended, "\n".join(unintended)
-    has_hidden = any(mapped.deferred for mapped in sa.inspect(model).column_attrs)
     assert (HIDDEN in explanations) == has_hidden
 
 

@@ -306,16 +306,17 @@ def test_mirror_wait_reports_changes_made_while_thread_was_busy(storage: MeshSto
         assert slow.result(30) == 2
 
 
-def test_forked_child_keeps_mirror_data_but_wait_raises_closed_error(storage: MeshStorage) -> None:
+def test_forked_child_cannot_read_its_parents_mirror(storage: MeshStorage) -> None:
     def leave() -> bool:
-        with pytest.raises(ClosedError):
-            mirror.wait(30)
-        kept = list(mirror)
+        for read in (lambda: mirror.wait(30), lambda: mirror["a"], lambda: "a" in mirror, mirror.items):
+            with pytest.raises(ClosedError, match="after the fork"):
+                read()
         mirror.__exit__(None, None, None)
-        return kept == ["a"]
+        return list(snapshot) == ["a"]
 
     put(storage, "a")
     with storage.mirror("state", poll=POLL) as mirror:
+        snapshot = mirror.snapshot()
         assert holds_in_a_child(leave)
         put(storage, "b")
         assert mirror.wait(30)

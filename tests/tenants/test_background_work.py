@@ -1,12 +1,10 @@
 """Maintenance, leases and periodic tasks in a database whose tables have a tenant column."""
 
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from mesh_storage import ConflictError, Message
-from tests.support.processes import eventually
 from tests.tenants.conftest import acting_as
 
 pytestmark = pytest.mark.one_server
@@ -46,27 +44,13 @@ def test_expired_result_stays_with_its_tenant(storage, open_storage, mesh_storag
         assert not storage.messages.count_results("blue")
 
 
-@pytest.mark.parametrize("wait", [0, 0.3])
-def test_wait_for_another_tenants_lease_ends_with_an_error(storage, wait):
+@pytest.mark.parametrize("wait", [0, 3600, None])
+def test_lease_of_another_tenant_raises_at_once(storage, wait):
     with acting_as("red"):
         storage.state.put("leader", b"red", ttl=3600)
     error = pytest.raises(ConflictError, match=r"'leader'.*unique across tenants")
     with acting_as("blue"), error, storage.lease("leader", b"blue", ttl=30, wait=wait):
         pass
-
-
-def test_unlimited_wait_for_another_tenants_lease_warns_and_continues(storage, caplog):
-    def acquire():
-        with acting_as("blue"), storage.lease("leader", b"blue", ttl=30) as lease:
-            assert lease.held
-
-    with acting_as("red"), ThreadPoolExecutor(1) as thread:
-        storage.state.put("leader", b"red", ttl=3600)
-        waiting = thread.submit(acquire)
-        eventually(lambda: "another tenant" in caplog.text)
-        storage.state.delete("leader")
-    waiting.result()
-    assert caplog.text.count("another tenant") == 1
 
 
 def test_task_with_another_tenants_name_is_rejected(storage):

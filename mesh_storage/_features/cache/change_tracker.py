@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from mesh_storage._features.changefeed.cursor import COMPACTED_BY, DATABASE, as_number, select_unseen
+from mesh_storage._features.changefeed.cursor import COMPACTED_BY, DATABASE, TABLES, as_number, select_unseen
 from mesh_storage._features.changefeed.log_format import EXPIRY, WATCHED
 from mesh_storage._features.changefeed.types import WATCHABLE
 from mesh_storage._postgres.statement import Row, Statement
@@ -27,7 +27,8 @@ _MAX_KEYS = 100_000
 # Transaction End, and Snapshots"). Snapshots can therefore be ordered by position, and two snapshots with the same
 # position see the same data. Every commit increases the position of later snapshots. In this module, a "history" is a
 # period during which snapshot positions can be compared. A new history starts after a restore, copy, failover, server
-# start or crash recovery, because transaction IDs may then be reused.
+# start or crash recovery, because transaction IDs may then be reused. Each schema and each role has its own
+# history too, so that nobody reads an entry from other tables or with another role's privileges.
 _MAX_CHANGES = 10_000
 """Maximum number of changes to read. If there are more changes, all keys are treated as changed."""
 
@@ -73,7 +74,8 @@ CHANGED_KEYS = Statement(
     moment AS MATERIALIZED (
         SELECT CASE WHEN NOT pg_is_in_recovery() THEN md5(concat(
                 epoch, '/', {DATABASE}, '/', substr(pg_walfile_name(pg_current_wal_insert_lsn()), 1, 8), '/',
-                extract(epoch FROM pg_postmaster_start_time()), '/', pg_last_wal_replay_lsn()
+                extract(epoch FROM pg_postmaster_start_time()), '/', pg_last_wal_replay_lsn(), '/', {TABLES}, '/',
+                current_user
             )) END AS history,
             {as_number("pg_snapshot_xmax(pg_current_snapshot())")}
                 - (SELECT count(*) FROM pg_snapshot_xip(pg_current_snapshot())) AS position,

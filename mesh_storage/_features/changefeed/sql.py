@@ -22,8 +22,9 @@ from mesh_storage._features.changefeed.cursor import (
     select_unseen,
 )
 from mesh_storage._features.changefeed.library_tables import Watched, library_table
-from mesh_storage._features.changefeed.log_format import REPOSITORIES
+from mesh_storage._features.changefeed.log_format import EXPIRY, REPOSITORIES, WATCHED
 from mesh_storage._features.changefeed.types import WATCHABLE, Change, Entry, Watchable, name_of
+from mesh_storage._features.kv.sql import omit_reserved
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Plan, Row, Statement
 from mesh_storage.errors import CompactedError, InvalidInputError
@@ -43,7 +44,8 @@ _get_change = itemgetter(0, 1, 2)
 class ChangeQuery:
     """The SQL statements that read the changes of a set of watched tables."""
 
-    def __init__(self, watched: tuple[Watched, ...]) -> None:
+    def __init__(self, watched: tuple[Watched, ...], *, reports_expiry: bool = False) -> None:
+        """If `reports_expiry` is true, a new expiry time counts as a change, although the entry keeps its version."""
         self._watched = watched
         self._columns: list[slice] = []
         """The range of each watched table's columns within a result row. The first three columns of the row are the
@@ -53,6 +55,9 @@ class ChangeQuery:
             self._columns.append(slice(end, end + len(table.columns)))
             end += len(table.columns)
         self._names = {table.logged: table.name for table in watched}
+        expiry_names = EXPIRY.items() if reports_expiry else ()
+        self._expiries = {name: WATCHED[table] for table, name in expiry_names if WATCHED[table] in self._names}
+        """The names under which the log has new expiry times, with the names of their tables."""
         self._lost = {table.lost for table in watched if table.lost}
         # Application models are read in text format, as their repositories read them.
         self._binary = all(table.model is None for table in watched)
@@ -176,13 +181,16 @@ class ChangeQuery:
     def _log(self, *, limited: bool) -> str:
         """Return the SQL that selects the changes logged after a snapshot."""
         snapshot, start, stop, limit = _LIMITED if limited else _UNLIMITED
-        wanted = (
-            f'aggregate IN ({_quote_names(self._names)}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
-        )
+        names = _quote_names([*self._names, *self._expiries])
+        wanted = f'aggregate IN ({names}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
+        renamed = "".join(f" WHEN '{name}' THEN '{table}'" for name, table in self._expiries.items())
+        aggregate = f"CASE aggregate{renamed} ELSE aggregate END" if renamed else "aggregate"
+        if "state" in self._names:
+            wanted += f" AND ({aggregate} <> 'state' OR {omit_reserved('key', stop)})"
         if self._lost:
             wanted = f"({wanted} OR aggregate IN ({_quote_names(self._lost)}))"
         order = "ORDER BY xid, number" if limited else ""
-        return select_unseen("xid, aggregate, key, number", snapshot, wanted, order=order, limit=limit)
+        return select_unseen(f"xid, {aggregate} AS aggregate, key, number", snapshot, wanted, order=order, limit=limit)
 
     def _tables(self, *, limited: bool) -> str:
         """Return the SQL that selects all existing rows in the same format as change log rows."""
@@ -192,6 +200,7 @@ class ChangeQuery:
             SELECT '{table.logged}' AS aggregate, CAST({table.key} AS text) AS key, {table.version or "1"} AS number
             FROM {table.table}
             WHERE {table.key} COLLATE "C" >= {start} AND {table.key} COLLATE "C" < {stop} AND {table.live}
+            AND {omit_reserved(table.key, stop) if table.logged == "state" else "true"}
             """
             for table in self._watched
         )
@@ -231,9 +240,9 @@ def _entry(watched: Watched) -> str:
 
 
 @cache
-def query_of(*watched: Watched) -> ChangeQuery:
+def query_of(*watched: Watched, reports_expiry: bool = False) -> ChangeQuery:
     """Return the statements for the given tables. The result is cached, because connections prepare the statements."""
-    return ChangeQuery(watched)
+    return ChangeQuery(watched, reports_expiry=reports_expiry)
 
 
 _UNWATCHED = {*REPOSITORIES} - WATCHABLE.keys()

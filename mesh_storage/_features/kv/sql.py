@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from mesh_storage._features.kv.task_schedule import RESERVED_PREFIX
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, KeyValueStatements
@@ -30,6 +31,8 @@ class VersionedEntries(KeyValueStatements[M]):
         self.version = Statement(f"SELECT version FROM {table} WHERE {key} = :key AND {is_live}", plan=Plan.ONE_ROW)
         self.update = self._build_update(condition=f"{is_live} AND version = coalesce(:expected_version, version)")
         self.in_range = f'FROM {table} WHERE {key} COLLATE "C" >= :start AND {key} COLLATE "C" < :stop AND {is_live}'
+        if model is StateEntry:
+            self.in_range += f" AND {omit_reserved(key, ':stop')}"
         in_order = f'{self.in_range} ORDER BY {key} COLLATE "C"'
         self.page_range = Statement(f"SELECT {self.columns} {in_order} LIMIT :limit", plan=Plan.PAGE, limit="integer")
         self.slice_range = self._build_slice(in_order)
@@ -100,11 +103,6 @@ class ExpiringEntries(VersionedEntries[M]):
         """Updates only the expiry time. `updated_at` is left unchanged so that the entry keeps its version."""
 
 
-STATE = ExpiringEntries(StateEntry)
-RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
-ROUTING_TABLE = VersionedEntries(RoutingEntry)
-
-
 def check_ttl(ttl: object) -> timedelta | None:
     """Validate a time to live, which must be positive and at most 100 years. None means no expiry."""
     return None if ttl is None else check_duration("ttl", ttl, CENTURY_S)
@@ -123,3 +121,17 @@ def _upper_bound(prefix: str) -> str:
         return _LAST_CHARACTER * 256  # Keys have at most 255 characters, so this string sorts after every key.
     following = ord(stem[-1]) + 1
     return stem[:-1] + chr(_SURROGATES.stop if following in _SURROGATES else following)
+
+
+def omit_reserved(key: str, stop: str) -> str:
+    """Return the SQL condition that leaves the library's own state entries out of the `key_range` that ends at `stop`.
+
+    They are included only if the range's prefix begins with theirs.
+    """
+    reserved_stop = _upper_bound(RESERVED_PREFIX)
+    return f"""(NOT starts_with({key}, '{RESERVED_PREFIX}') OR {stop} COLLATE "C" <= '{reserved_stop}')"""
+
+
+STATE = ExpiringEntries(StateEntry)
+RUNTIME_CONFIG = ExpiringEntries(ConfigEntry)
+ROUTING_TABLE = VersionedEntries(RoutingEntry)

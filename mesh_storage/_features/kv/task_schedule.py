@@ -9,9 +9,10 @@ from dataclasses import asdict, dataclass, fields, replace
 from mesh_storage._util.backoff import with_jitter
 from mesh_storage.errors import ConflictError
 
-SCHEDULE_PREFIX = "mesh_storage/tasks/"
-LEASE_PREFIX = "mesh_storage/task-leases/"
-UPTIME_PREFIX = "mesh_storage/task-uptimes/"
+RESERVED_PREFIX = "mesh_storage/"
+SCHEDULE_PREFIX = f"{RESERVED_PREFIX}tasks/"
+LEASE_PREFIX = f"{RESERVED_PREFIX}task-leases/"
+UPTIME_PREFIX = f"{RESERVED_PREFIX}task-uptimes/"
 MAX_NAME_LENGTH = 200
 _MAX_DOUBLINGS = 30
 _MAX_TIME = 2e11

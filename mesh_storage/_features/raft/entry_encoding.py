@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from types import NoneType
@@ -12,12 +11,8 @@ from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_of, written
 from mesh_storage._postgres.types import jsonb
-from mesh_storage._util.call_sites import find_call_site, is_first_report
 from mesh_storage.errors import ConflictError, InvalidInputError
 from mesh_storage.models import JSON, LogEntry
-from mesh_storage.models.inspection import unlisted
-
-logger = logging.getLogger("mesh_storage")
 
 CHECK_TERM = validation.integer_check("LogEntry.term", 0)
 CHECK_INDEX = validation.integer_check("LogEntry.index", 1)
@@ -117,7 +112,7 @@ def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
         # Read `__dict__` directly, which is five times as fast as SQLAlchemy's attribute access.
         attributes = vars(entry)
         value = attributes.get("entry")
-        return attributes.get("term"), attributes.get("index"), _load_payload(entry) if value is None else value
+        return attributes.get("term"), attributes.get("index"), _load_content(entry) if value is None else value
     if isinstance(entry, (tuple, list)) and len(entry) == 3:  # noqa: PLR2004 - term, index, entry (JSON gives lists)
         term, index, value = entry
         return term, index, value
@@ -126,35 +121,20 @@ def _parts(entry: LogEntry | tuple[int, int, JSON]) -> tuple[Any, Any, JSON]:
     )
 
 
-def _load_payload(entry: LogEntry) -> bytes | None:
-    """Return the bytes of a binary entry, which a model repository hides and a Session defers."""
-    if STATE in vars(entry) and vars(entry)[STATE].persistent:
-        return entry.data
-    return vars(entry).get("data", getattr(entry, unlisted("data"), None))
-
-
-def may_lack_payload(entry: object) -> bool:
-    """Return whether an entry has left its Session without `data`, so that it may be either binary or null."""
-    if not isinstance(entry, LogEntry) or "data" in (loaded := vars(entry)) or hasattr(entry, unlisted("data")):
-        return False
-    return loaded.get("entry") is None and STATE in loaded and loaded[STATE].detached
-
-
-def restore_payloads(entries: list[Any], stored: list[LogEntry]) -> list[Any]:
-    """Replace each entry that may lack its payload with the stored entry from which it was read."""
-
-    def identify(entry: LogEntry) -> tuple[Any, ...]:
-        return entry.term, entry.index, vars(entry).get("created_at")
-
-    originals = {identify(entry): entry for entry in stored if isinstance(entry.entry, bytes | None)}
-    restored = [originals.get(identify(entry), entry) if may_lack_payload(entry) else entry for entry in entries]
-    if any(map(may_lack_payload, restored)) and is_first_report("unloaded_payload", site := find_call_site()):
-        logger.warning(
-            "a detached LogEntry is appended as null at %s, but may be binary; read it with undefer(LogEntry.data)",
-            site,
-            extra={"event": "unloaded_payload", "called_at": site},
+def _load_content(entry: LogEntry) -> Any:
+    """Return the content of an entry that shows none. The ORM has a binary payload in `data`, and may defer columns."""
+    attributes = vars(entry)
+    state = attributes.get(STATE)
+    if state is not None and state.persistent:
+        return entry.data if entry.entry is None else entry.entry
+    is_complete = attributes.get("data") is not None or attributes.keys() >= {"entry", "data"}
+    if state is not None and state.detached and not is_complete:
+        raise InvalidInputError(
+            f"{entry!r} was read without `entry` or `data`, so it would be appended as null; read it with "
+            "consensus_log, or load both columns",
+            field="entries",
         )
-    return restored
+    return attributes.get("data")
 
 
 def _form(entry: Any) -> str:

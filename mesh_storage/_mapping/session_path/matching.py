@@ -22,6 +22,7 @@ from mesh_storage._mapping.related_objects import find_links
 from mesh_storage._mapping.session_path import writing
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
+from mesh_storage.models.join_keys import find_replaced_hash
 
 Found = tuple[Any, dict[str, Any]]
 """An object, and the values of its stored row."""
@@ -83,7 +84,8 @@ def lock_differing(session: Session, found: list[Found]) -> tuple[list[Found], l
 
 def find_differences(entity: Any, row: dict[str, Any]) -> dict[str, Any]:
     model = model_of(entity.__class__)
-    return writing.find_differences(model, preparer_of(model).replaced_values(entity), row)
+    values = preparer_of(model).replaced_values(entity) | find_replaced_hash(entity, row)
+    return writing.find_differences(model, values, row)
 
 
 def get_row_key(entity: Any, row: dict[str, Any]) -> Any:
@@ -107,8 +109,11 @@ def _lock_deferred_keys(session: Session, entity: Any, by: Names, keys: Collecti
     """Make concurrent calls take turns if only the commit would report that both have inserted a key."""
     model = model_of(entity.__class__)
     if keys and preparer_of(model).columns.deferred.intersection(by):
-        hashes = sorted({crc32(f"{model.table.fullname}{key}".encode()) % _MAX_LOCKS for key in keys})
-        lock = sa.func.pg_advisory_xact_lock(_LOCK_SPACE, sa.func.unnest(sa.literal(hashes, sa.ARRAY(sa.Integer))))
+        hashes = sorted({crc32(key.encode()) % _MAX_LOCKS for key in keys})
+        # Tenants with their own schemas have tables of the same name.
+        name = session.get_bind().dialect.identifier_preparer.format_table(model.table)
+        space = sa.sql.expression.cast(sa.func.to_regclass(name), sa.Integer).bitwise_xor(_LOCK_SPACE)
+        lock = sa.func.pg_advisory_xact_lock(space, sa.func.unnest(sa.literal(hashes, sa.ARRAY(sa.Integer))))
         session.execute(sa.select(lock))
 
 

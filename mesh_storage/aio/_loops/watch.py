@@ -38,10 +38,11 @@ class AsyncWatch:
         prefix: str,
         after: str | None,
         poll: Duration,
+        reports_expiry: bool = False,
     ) -> None:
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
-        self._reader = AsyncChangeReader(aggregates, prefix)
+        self._reader = AsyncChangeReader(aggregates, prefix, reports_expiry=reports_expiry)
         self.cursor = decode("after", after)
         """The cursor from which the next poll resumes. If it is None, the poll reads all current entries."""
         self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, MAX_POLL_S))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from mesh_storage._features.call_modes import reads
 from mesh_storage._features.changefeed.app_tables import LOOK_UP, service_tables
@@ -24,11 +25,12 @@ async def fit_to_role(transaction: AsyncTransaction, statement: Statement) -> St
 class AsyncChangeReader:
     """Reads the changes to the requested tables, looking up the columns of any application tables first."""
 
-    def __init__(self, aggregates: Iterable[Watchable], prefix: str) -> None:
+    def __init__(self, aggregates: Iterable[Watchable], prefix: str, *, reports_expiry: bool = False) -> None:
+        self._query_of = partial(query_of, reports_expiry=reports_expiry)
         self._library_tables, self._app_tables = split_names(aggregates)
         self._keys = key_range(prefix)
         self.visible = VisibleKeys()
-        self._query = None if self._app_tables else query_of(*self._library_tables)
+        self._query = None if self._app_tables else self._query_of(*self._library_tables)
 
     async def read(
         self, transaction: AsyncTransaction, since: Cursor | None, limit: int | None = None
@@ -77,7 +79,7 @@ class AsyncChangeReader:
         """Build the query for the current columns of the application tables."""
         names = self._app_tables
         rows = await transaction.fetch_all(LOOK_UP, {"names": list(names)}) if names else []
-        self._query = query_of(*self._library_tables, *service_tables(names, rows))
+        self._query = self._query_of(*self._library_tables, *service_tables(names, rows))
         return self._query
 
     def _parameters(self, since: Cursor | None, limit: int | None) -> dict[str, object]:
@@ -106,7 +108,8 @@ class AsyncChangeRepository:
             aggregates: Repository names such as `["state", "runtime_config"]`, or names of application tables for which
                 a migration has called `schema.watch_table`. Pass a model instead of a name to get its instances as
                 entries.
-            prefix: Return only the keys that start with this prefix.
+            prefix: Return only the keys that start with this prefix. The state of periodic tasks is left out, unless it
+                begins with `mesh_storage/`.
 
         Raises:
             CompactedError: The changes since the cursor are no longer retained, or the cursor predates a restore, a

@@ -281,3 +281,35 @@ def test_small_mirror_does_not_choose_the_temporary_directory(storage, monkeypat
     monkeypatch.setattr(tempfile, "tempdir", None)
     with storage.mirror("routing_table") as mirror:
         assert (list(mirror), tempfile.tempdir) == (["a"], None)
+
+
+def test_mirror_drops_an_entry_when_it_expires_instead_of_at_the_next_poll(storage: MeshStorage) -> None:
+    storage.state.put("kept", b"")
+    storage.state.put("session", b"", ttl=1)
+    extended = storage.state.put("extended", b"", ttl=1)
+    with storage.mirror("state", poll=60) as mirror:
+        storage.state.touch("extended", ttl=3600, if_version=extended.version or 0)
+        assert mirror.wait(20)
+        assert sorted(mirror) == ["extended", "kept"]
+
+
+def test_mirror_follows_touch_without_reporting_a_change(storage: MeshStorage) -> None:
+    version = storage.runtime_config.put("a", 1).version or 0
+    with storage.mirror("runtime_config", "state", poll=POLL) as mirror:
+        expires_at = storage.runtime_config.touch("a", ttl=3600, if_version=version).expires_at
+        assert eventually(lambda: mirror["runtime_config"]["a"].expires_at == expires_at)
+        assert not mirror.wait(0)
+        storage.runtime_config.touch("a", ttl=0.2, if_version=version)
+        assert mirror.wait(20)
+        assert not mirror["runtime_config"]
+
+
+def test_mirror_drops_an_expired_entry_while_its_polls_fail(storage: MeshStorage, raw: Raw) -> None:
+    storage.state.put("kept", b"")
+    storage.state.put("session", b"", ttl=2)
+    with storage.mirror("state", poll=POLL) as mirror:
+        raw.execute("ALTER TABLE mesh_changes RENAME TO away")
+        try:
+            assert eventually(lambda: list(mirror) == ["kept"])
+        finally:
+            raw.execute("ALTER TABLE away RENAME TO mesh_changes")

@@ -13,6 +13,7 @@ from sqlalchemy import func
 
 from mesh_storage import InvalidInputError, Mesh, Message, Node, StateEntry
 from tests.support import both_apis
+from tests.support.helpers import refused
 
 storage = both_apis.storage
 
@@ -119,3 +120,10 @@ def test_long_loop_releases_its_entries_and_still_refuses_to_lose_an_assignment(
         uow.runtime_config.put("late", 1).value = 2
         with pytest.raises(InvalidInputError, match=r"ConfigEntry\.value was assigned"):
             uow.commit()
+
+
+def test_update_of_a_constructed_entry_refuses_to_remove_an_expiry(mesh_storage):
+    mesh_storage.state.put("token", b"old", ttl=60)
+    with refused("StateEntry.expires_at", "touch"):
+        mesh_storage.state.update(StateEntry(key="token", value=b"new", expires_at=None))
+    assert mesh_storage.state.update(StateEntry(key="token", value=b"new")).expires_at is not None

@@ -303,3 +303,23 @@ def test_task_runs_after_failure_to_create_its_schedule(storage, raw):
     definition = f"TRIGGER injected BEFORE INSERT ON mesh_state FOR EACH ROW WHEN (NEW.key = '{SCHEDULE_PREFIX}t')"
     with trigger(raw, body, definition), running(storage, HOUR, count_run):
         assert has_run(storage)
+
+
+def test_state_of_a_task_is_covered_only_by_its_own_prefix(storage):
+    keys = ["mesh_storage", "mesh_storage0"]
+    storage.state.put_many(dict.fromkeys(keys, b""))
+    cursor = storage.changes.cursor()
+    stop = threading.Event()
+    storage.every("t", HOUR, lambda _: stop.set(), stop=stop)
+    assert storage.changes.since(cursor, ["state"]).changes == []
+    for prefix in ("", "mesh_storage"):
+        assert [entry.key for entry in storage.state.list(prefix)] == keys
+        assert [entry.key for entry in storage.state.stream(prefix, batch_size=1)] == keys
+        assert [change.key for change in storage.changes.since(None, ["state"], prefix).changes] == keys
+        assert storage.state.count(prefix) == 2
+    assert storage.state.delete_prefix("") == 2
+    for prefix in ("mesh_storage/", SCHEDULE_PREFIX):
+        assert [entry.key for entry in storage.state.list(prefix)] == [SCHEDULE_PREFIX + "t"]
+        for after in (None, cursor):
+            assert SCHEDULE_PREFIX + "t" in [c.key for c in storage.changes.since(after, ["state"], prefix).changes]
+    assert storage.state.delete_prefix("mesh_storage/") == 1

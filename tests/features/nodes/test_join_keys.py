@@ -1,14 +1,14 @@
-"""A mesh that shows a join key is never stored silently as one that admits everyone."""
+"""The copy of a mesh has its join key, or is refused."""
 
 import copy
 import pickle
 from contextlib import nullcontext, suppress
 
 import pytest
-from sqlalchemy.orm import make_transient
+from sqlalchemy.orm import Session, make_transient
 
 from mesh_storage import AlreadyExistsError, ConflictError, Mesh, MeshStorage, Node
-from tests.support.helpers import listening, logged, undone
+from tests.support.helpers import listening, refused, undone
 
 
 @pytest.fixture(autouse=True, params=["fast path", "Session"])
@@ -66,20 +66,27 @@ def test_hash_stays_hidden_after_a_failed_add(storage, office):
     assert office.join_key_hash.encode() not in pickle.dumps(office)
 
 
-@pytest.mark.parametrize(("key", "expected"), [("another", []), (None, ["secret", "a guess", None])])
-def test_put_of_an_earlier_read_does_not_undo_set_join_key(storage, office, key, expected):
-    storage.meshes.set_join_key(office.id, key)
-    with storage.begin() as uow:
-        uow.meshes.put(office)
-    assert admitted(storage, office) == expected
+def test_put_of_an_earlier_read_does_not_undo_set_join_key(storage, office):
+    storage.meshes.set_join_key(office.id, "a guess")
+    storage.meshes.put(copy.copy(office))
+    office.version = None
+    with pytest.raises(ConflictError, match="another join key"):
+        storage.meshes.put(office)
+    assert admitted(storage, office) == ["a guess"]
+
+    office.join_key_hash = office.join_key_hash
+    assert admitted(storage, storage.meshes.put(office)) == ["secret"]
+
+
+def test_put_of_an_earlier_read_does_not_revive_a_removed_key(storage, office):
+    storage.meshes.set_join_key(office.id, None)
+    with pytest.raises(ConflictError, match="another join key"):
+        storage.meshes.put(office)
+    assert storage.meshes.get(office.id).join_key_hash is None
 
 
 class AbandonError(Exception):
     """An error of the application."""
-
-
-def is_open(storage, mesh_id):
-    return storage.meshes.admits(mesh_id, None)
 
 
 @pytest.mark.parametrize("read", ["before", "inside"])
@@ -107,21 +114,25 @@ def test_retry_keeps_the_join_key_of_a_mesh_that_was_read_back(storage, office, 
             raise conflicts.pop()
 
     storage.run(work)
-    assert not is_open(storage, storage.meshes.get_by_name("branch").id)
+    assert admitted(storage, storage.meshes.get_by_name("branch")) == ["secret"]
 
 
-def test_mesh_that_is_meant_to_be_open_logs_nothing(storage, other, office, caplog):
-    with storage.begin() as uow:
-        uow.meshes.add(Mesh(name="lobby", allow_join=True))
-        uow.meshes.put(Mesh(name="lobby", allow_join=True, description="edited"), by=[Mesh.name])
-        uow.meshes.put(office)
+def test_mesh_without_a_key_is_copied(storage, other):
+    storage.meshes.add(Mesh(name="lobby", allow_join=True))
+    closed = storage.meshes.add(Mesh(name="closed"))
     other.meshes.put(storage.meshes.get_by_name("lobby"))
-    assert logged(caplog, "open_mesh") == []
+    other.meshes.add(read_without_hash(storage, closed.id, "session"))
+    assert other.meshes.count() == 2
+
+
+SOURCES = ["session", "clone", "deep copy", "pickle"]
 
 
 def read_without_hash(storage, mesh_id, source):
     if source == "deep copy":
         return copy.deepcopy(storage.meshes.get(mesh_id))
+    if source == "pickle":
+        return pickle.loads(pickle.dumps(storage.meshes.get(mesh_id)))  # noqa: S301 - trusted data
     with storage.begin() as uow:
         mesh = uow.session.get(Mesh, mesh_id)
     if source == "clone":
@@ -129,37 +140,99 @@ def read_without_hash(storage, mesh_id, source):
     return mesh
 
 
-@pytest.mark.parametrize("method", ["add", "put"])
-def test_copy_keeps_its_join_key_or_warns(storage, other, office, caplog, method):
-    for source in (None, "session", "clone", "deep copy"):
-        caplog.clear()
-        mesh = read_without_hash(storage, office.id, source) if source else office
-        with other.unit_of_work() as uow:
-            getattr(uow.meshes, method)(mesh)
-            assert is_open(uow, office.id) == len(logged(caplog, "open_mesh")) == bool(source)
-            uow.rollback()
+def clone(mesh):
+    make_transient(mesh)
+    return mesh
 
 
-@pytest.mark.parametrize("source", [None, "session"])
-def test_put_warns_if_an_earlier_copy_has_no_key(storage, other, caplog, source):
+def write_in_own_session(uow, write):
+    with Session(uow.session.connection(), join_transaction_mode="create_savepoint", expire_on_commit=False) as session:
+        write(session)
+        session.commit()
+
+
+WRITES = {
+    "add": lambda uow, mesh: uow.meshes.add(mesh),
+    "put": lambda uow, mesh: uow.meshes.put(mesh),
+    "repository": lambda uow, mesh: uow.repository(Mesh).add_many([Mesh(name="lobby"), mesh]),
+    "cascade": lambda uow, mesh: uow.nodes.add(Node(name="gw", ip_address="::1", mesh=clone(mesh))),
+    "session.add": lambda uow, mesh: uow.session.add(clone(mesh)),
+    "session.merge": lambda uow, mesh: uow.session.merge(mesh),
+    "own add": lambda uow, mesh: write_in_own_session(uow, lambda session: session.add(clone(mesh))),
+    "own merge": lambda uow, mesh: write_in_own_session(uow, lambda session: session.merge(mesh)),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_copy_keeps_a_join_key_that_was_read(other, office, write):
+    with other.begin() as uow:
+        WRITES[write](uow, office)
+    assert admitted(other, office) == ["secret"]
+    assert office.join_key_hash not in vars(office).values()
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_copy_of_a_mesh_that_was_read_without_its_key_is_refused(storage, other, office, write):
+    for source in SOURCES:
+        with refused("Mesh.join_key_hash", "meshes.get"), other.begin() as uow:
+            WRITES[write](uow, read_without_hash(storage, office.id, source))
+    assert other.meshes.count() == 0
+
+
+def test_refused_merge_leaves_nothing_to_commit(storage, other, office):
+    with other.begin() as uow, refused("Mesh.join_key_hash"):
+        uow.session.merge(read_without_hash(storage, office.id, "session"))
+    assert other.meshes.count() == 0
+
+
+def test_copy_with_an_assigned_hash_of_none_has_no_key(storage, other, office):
+    mesh = read_without_hash(storage, office.id, "session")
+    mesh.join_key_hash = None
+    assert other.meshes.add(mesh).join_key_hash is None
+
+
+def test_own_session_adds_an_open_mesh_again_after_a_rollback(storage):
+    mesh = Mesh(name="lobby", allow_join=True)
+    with storage.begin() as uow, Session(uow.session.connection()) as session:
+        with suppress(AbandonError), session.begin_nested():
+            session.add(mesh)
+            session.flush()
+            raise AbandonError
+        session.add(mesh)
+        session.flush()
+    assert storage.meshes.count() == 1
+
+
+@pytest.mark.parametrize("first_key", [None, "a guess"])
+def test_put_over_an_earlier_copy_replaces_its_key(storage, other, first_key):
     mesh = storage.meshes.add(Mesh(name="office", allow_join=True))
+    storage.meshes.set_join_key(mesh.id, first_key)
     other.meshes.put(storage.meshes.get(mesh.id))
     storage.meshes.set_join_key(mesh.id, "secret")
-    other.meshes.put(read_without_hash(storage, mesh.id, source) if source else storage.meshes.get(mesh.id))
-    assert is_open(other, mesh.id)
-    (record,) = logged(caplog, "open_mesh")
-    assert mesh.id in record["message"]
+    with refused("Mesh.join_key_hash"):
+        other.meshes.put(read_without_hash(storage, mesh.id, "session"))
+    with pytest.raises(ConflictError, match="version"):
+        other.meshes.put(storage.meshes.get(mesh.id))
+    mesh = storage.meshes.get(mesh.id)
+    mesh.version = None
+    other.meshes.put(mesh)
+    assert admitted(other, mesh) == ["secret"]
+    assert mesh.join_key_hash not in vars(mesh).values()
 
 
-def test_open_mesh_that_returns_to_its_row_logs_nothing(storage, caplog):
-    lobby = storage.meshes.add(Mesh(name="lobby", allow_join=True))
-    for source in ("session", "clone", "deep copy"):
-        mesh = read_without_hash(storage, lobby.id, source)
+def test_put_over_a_mesh_of_the_same_name_gives_it_the_key(other, office):
+    namesake = other.meshes.add(Mesh(name="office"))
+    other.meshes.put(office, by=[Mesh.name])
+    assert admitted(other, namesake) == ["secret"]
+
+
+def test_mesh_without_its_hash_returns_to_its_row(storage, office):
+    for source in SOURCES:
+        mesh = read_without_hash(storage, office.id, source)
         mesh.description = source
-        with storage.begin() as uow:
-            uow.meshes.put(mesh)
-        assert storage.meshes.get(lobby.id).description == source
-    assert logged(caplog, "open_mesh") == []
+        storage.meshes.put(mesh)
+        assert storage.meshes.get(office.id).description == source
+    assert admitted(storage, office) == ["secret"]
 
 
 def test_put_that_was_rejected_or_rolled_back_keeps_the_hash(other, office):

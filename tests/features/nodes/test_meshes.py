@@ -7,7 +7,7 @@ import pickle
 import pytest
 from sqlalchemy import select, text
 
-from mesh_storage import Mesh, MeshStorage, NotFoundError, UnitOfWork
+from mesh_storage import ConfigurationError, Mesh, MeshStorage, NotFoundError, UnitOfWork
 from mesh_storage.models.base import new_id
 from mesh_storage.testing import MeshFactory
 from tests.support import reusable_database, sync_api
@@ -47,15 +47,21 @@ def test_join_key_is_stored_only_as_salted_hash(uow: UnitOfWork) -> None:
 
 
 @pytest.mark.parametrize("allow_join", [True, False])
-@pytest.mark.parametrize(
-    "key", [None, "secret", " ", "x" * 1000, "\u05e9\u05dc\u05d5\u05dd", "\U0001f600", "100%_'\\{}$"]
-)
-def test_admits_requires_allow_join_and_correct_join_key(uow: UnitOfWork, key: str | None, allow_join: bool) -> None:
+@pytest.mark.parametrize("key", ["secret", " ", "x" * 1000, "\u05e9\u05dc\u05d5\u05dd", "\U0001f600", "100%_'\\{}$"])
+def test_admits_requires_allow_join_and_correct_join_key(uow: UnitOfWork, key: str, allow_join: bool) -> None:
     mesh = MeshFactory.create(uow=uow, allow_join=allow_join)
     uow.meshes.set_join_key(mesh.id, key)
     assert uow.meshes.admits(mesh.id, key) == allow_join
-    for other in ("", "any") if key is None else (None, "", key + "x", key[:-1], key.upper() + "X"):
-        assert uow.meshes.admits(mesh.id, other) == (allow_join and key is None)
+    for other in (None, "", key + "x", key[:-1], key.upper() + "X"):
+        assert not uow.meshes.admits(mesh.id, other)
+
+
+@pytest.mark.parametrize("key", [None, "", "a guess"])
+def test_admits_refuses_to_decide_without_a_join_key(uow: UnitOfWork, key: str | None) -> None:
+    assert not uow.meshes.admits(MeshFactory.create(uow=uow, allow_join=False).id, key)
+    mesh = MeshFactory.create(uow=uow, allow_join=True)
+    with pytest.raises(ConfigurationError, match=rf"{mesh.id}.*set_join_key"):
+        uow.meshes.admits(mesh.id, key)
 
 
 def test_set_join_key_replaces_or_removes_join_key(storage: MeshStorage) -> None:
@@ -68,7 +74,8 @@ def test_set_join_key_replaces_or_removes_join_key(storage: MeshStorage) -> None
         assert [uow.meshes.admits(mesh.id, key) for key in ("old", "new", None)] == [False, True, False]
         uow.meshes.set_join_key(mesh.id, None)
         assert hash_of(uow, mesh.id) is None
-        assert uow.meshes.admits(mesh.id)
+        with pytest.raises(ConfigurationError):
+            uow.meshes.admits(mesh.id)
 
 
 def test_join_key_calls_raise_not_found_for_unknown_mesh(uow: UnitOfWork) -> None:

@@ -2,31 +2,52 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import defer
 
-from mesh_storage import ConflictError, LogEntry
-from mesh_storage._util import call_sites
+from mesh_storage import CompactedError, ConflictError, LogEntry
 from mesh_storage.testing import LogEntryFactory
 from tests.support import both_apis
+from tests.support.helpers import refused
 
 storage = both_apis.storage
 
 
-def test_append_inside_a_snapshot_points_to_the_hard_state(storage, mesh_storage, caplog, monkeypatch):
-    monkeypatch.setattr(call_sites, "_reported", Counter())
+def test_leader_appends_after_a_snapshot_of_the_whole_log(storage, mesh_storage):
     log = storage.consensus_log
     log.install_snapshot(2, 3, b"")
-    with pytest.raises(ConflictError, match="hard_state"):
-        log.append_entries(4, log.last_index(), log.last_term(), [(4, 1, "dropped")])
-    log.append_entries(3, 0, 0, [])
-    assert "hard_state" not in caplog.text
-    log.append_entries(3, 0, 0, [(3, 1, "dropped")])
-    assert "hard_state" in caplog.text
+    assert (log.first_index(), log.last_index(), log.last_term()) == (0, 2, 3)
+    with pytest.raises(ConflictError, match="last_index"):
+        log.append_entries(4, 0, 0, [(4, 1, "dropped")])
+    log.append_entries(3, log.last_index(), log.last_term(), [(3, log.last_index() + 1, "kept")])
+    assert log.get(3).entry == "kept"
     with mesh_storage.begin() as uow:
-        assert LogEntryFactory.create(uow=uow).index == 3
+        assert LogEntryFactory.create(uow=uow).index == 4
+
+
+@pytest.mark.parametrize("group", ["", "shard"])
+@pytest.mark.parametrize("remove", [lambda log: log.compact(4), lambda log: log.delete_range(1, 6)])
+def test_snapshot_that_the_log_does_not_continue_is_refused(storage, group, remove):
+    log = storage.consensus_log.group(group)
+    log.append_entries(1, 0, 0, [(1, index, index) for index in range(1, 7)], commit_index=6)
+    log.install_snapshot(2, 1, b"at 2")
+    log.compact(2)
+    assert log.snapshot().data == b"at 2"
+    remove(log)
+    with pytest.raises(CompactedError, match=r"index 2.*install_snapshot"):
+        log.snapshot()
+    log.install_snapshot(6, 1, b"at 6")
+    assert log.snapshot().data == b"at 6"
+
+
+def test_snapshot_is_refused_after_another_client_deleted_the_next_entry(storage, raw):
+    log = storage.consensus_log
+    log.append_entries(1, 0, 0, [(1, index, index) for index in range(1, 7)], commit_index=6)
+    log.install_snapshot(2, 1, b"at 2")
+    raw.execute("DELETE FROM mesh_consensus_log WHERE index <= 4")
+    with pytest.raises(CompactedError):
+        log.snapshot()
 
 
 def test_binary_entry_that_the_orm_has_read_keeps_its_content(storage):
@@ -42,16 +63,26 @@ def test_binary_entry_that_the_orm_has_read_keeps_its_content(storage):
     assert [entry.entry for entry in storage.consensus_log.group("c").range(1, 2)] == [b"command", None]
 
 
-def test_detached_entry_whose_row_is_gone_is_appended_as_null_with_a_warning(storage, caplog, monkeypatch):
-    monkeypatch.setattr(call_sites, "_reported", Counter())
-    log = storage.consensus_log
-    log.append(1, 1, None)
-    with storage.begin() as uow:
-        detached = uow.session.scalars(sa.select(LogEntry)).all()
-    log.group("a").append_many(detached)
-    assert "undefer" not in caplog.text
+@pytest.mark.parametrize("method", ["append_many", "merge"])
+def test_binary_entry_of_a_session_is_copied_after_its_row_is_gone(mesh_storage, method):
+    log = mesh_storage.consensus_log
+    log.append(1, 1, b"command")
+    with mesh_storage.begin() as uow:
+        entry = uow.session.scalars(sa.select(LogEntry)).one()
     log.delete_range(1, 1)
-    log.append(1, 1, b"unrelated")
-    log.group("b").append_many(detached)
-    assert log.group("b").get(1).entry is None
-    assert "undefer" in caplog.text
+    with mesh_storage.begin() as uow:
+        uow.session.merge(entry) if method == "merge" else uow.consensus_log.append_many([entry])
+    assert log.get(1).entry == b"command"
+
+
+@pytest.mark.parametrize(("content", "column"), [(b"command", LogEntry.data), ({"set": "x"}, LogEntry.entry)])
+def test_entry_whose_content_is_deferred_is_loaded_or_refused(storage, content, column):
+    storage.consensus_log.append(1, 1, content)
+    query = sa.select(LogEntry).options(defer(column))
+    with storage.begin() as uow:
+        uow.consensus_log.group("a").append_many(uow.session.scalars(query).all())
+    assert storage.consensus_log.group("a").get(1).entry == content
+    with storage.begin() as uow:
+        detached = uow.session.scalars(query).all()
+    with refused("entries", "appended as null"):
+        storage.consensus_log.group("b").append_many(detached)

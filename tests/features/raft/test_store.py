@@ -148,7 +148,7 @@ def test_json_and_bytes_log_entries_round_trip_unchanged(group: Any) -> None:
     assert found == [*values, b"many", None, b"one"]
     assert [type(each) for each in found[:last]] == [type(each) for each in values]
     assert group.get(2).entry == group.find(2).entry == b"\x00\xff"
-    assert list(vars(group.get(2))) == ["term", "index", "entry", "created_at"]
+    assert list(vars(group.get(2))) == ["term", "index", "entry", "created_at", "data"]
     assert pickle.loads(pickle.dumps(group.get(2))).entry == b"\x00\xff"  # noqa: S301 - trusted data
     assert group.append(1, 2, b"\x00\xff").index == 2
     for index, other in ((2, "\x01"), (2, None), (2, b"\x00"), (3, b"null"), (4, b"null")):
@@ -214,7 +214,7 @@ def test_fully_compacted_log_continues_at_next_index(group: Any) -> None:
     group.append_entries(2, 0, 0, log(1, 2), 2)
     group.compact(2)
     assert group.hard_state() == HardState(2, None, 2, 2, 2, 3, 2, 2)
-    assert (group.first_index(), group.last_index(), group.last_term(), group.count()) == (0, 0, 0, 0)
+    assert (group.first_index(), group.last_index(), group.last_term(), group.count()) == (0, 2, 2, 0)
     for term, index in ((2, 1), (2, 2), (2, 4), (1, 3)):
         with pytest.raises(ConflictError):
             group.append(term, index, "of a leader that is no more")

@@ -23,6 +23,7 @@ from mesh_storage.aio._postgres.session import session_of
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import Committed, MeshStorageError
 from mesh_storage.models.hidden_attributes import list_hidden
+from mesh_storage.models.join_keys import would_lose_key
 
 _get_id = itemgetter("id")
 
@@ -38,7 +39,7 @@ def fits_arrays(model: ModelInfo[Any], entities: list[Any]) -> bool:
         and all(map(model.has_only_columns, rows))
         and not any(state.key or state.session_id for state in map(instance_state, entities))
         and not any(map(is_sql, {*map(type, chain.from_iterable(map(dict[str, Any].values, rows)))}))
-        and not (model.unlisted and any(map(list_hidden, entities)))
+        and not (model.unlisted and any(list_hidden(entity) or would_lose_key(entity) for entity in entities))
     )
 
 
