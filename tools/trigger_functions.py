@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from mesh_storage._features.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
+from mesh_storage._features.messaging.sql.common import is_listed
+from mesh_storage._postgres.index_access import as_filter, seek, seek_next
+from mesh_storage._postgres.index_plans import DISABLED
 from mesh_storage.models import Base
 from mesh_storage.models.table_names import EPOCH, LOG
 from mesh_storage.schema.triggers.library_tables import (
@@ -29,6 +32,7 @@ _DELETED_BY_WRITER = (
     f"current_setting('{_WRITER_DELETES}', true) = 'true' "
     f"AND EXISTS (SELECT FROM pg_trigger WHERE tgrelid = TG_RELID AND starts_with(tgname, '{NAME_TRIGGER}'))"
 )
+_IS_OWN = "(tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values)"
 _EQUALS = "OPERATOR(pg_catalog.=)"
 _MAX_SUPPLIED_VERSION = 2**52
 """The upper limit for a row version that a writer supplies, which could otherwise be arbitrarily large. Read as a Unix
@@ -156,7 +160,7 @@ def define_log_function(table: str) -> str:
     """Return the statement that creates or replaces the function that logs the changes of one table.
 
     An update that changes only `expires_at` is also logged, but under a separate name that `EXPIRY` defines for the
-    table. The function for `nodes` also runs `_delete_ambiguous_state`.
+    table. The function for `nodes` also runs `_remove_runtime_data` and `_delete_ambiguous_state`.
     """
     aggregate = WATCHED[table]
     key = Base.metadata.tables[table].primary_key.columns[0].name
@@ -171,6 +175,7 @@ def define_log_function(table: str) -> str:
                 {draw} {insert} (drawn, '{EXPIRY[table]}', NEW.{key});
             END IF;
         """
+    of_nodes = _remove_runtime_data() + _delete_ambiguous_state(unless=_DELETED_BY_WRITER)
     return _function(
         f"{table}_log",
         f"""
@@ -180,10 +185,119 @@ def define_log_function(table: str) -> str:
             IF TG_OP {_EQUALS} 'INSERT' OR TG_OP {_EQUALS} 'UPDATE' AND NOT OLD.version {_EQUALS} NEW.version THEN
                 {insert} (NEW.version, '{aggregate}', NEW.{key});
             END IF;
-            {touched}{_delete_ambiguous_state(unless=_DELETED_BY_WRITER) if table == "nodes" else ""}
+            {touched}{of_nodes if table == "nodes" else ""}
             RETURN NULL;
         """,
     )
+
+
+def _remove_runtime_data() -> str:
+    """Return PL/pgSQL that deletes the state, routing entry and deliveries under a deleted node's id and name.
+
+    The function's owner ignores policies. In a table that has any, it therefore deletes only the rows that agree with
+    the node in every column that the policies use, such as the tenant. Citus rejects a transaction in which two roles
+    write to one shard, so a distributed database leaves this work to the repositories.
+
+    A session keeps the plans of these statements, possibly from a time when the tables were empty. They are therefore
+    forced, like those of the repositories.
+    """
+    # These are SET commands, because a hardened database may not let the owner call `set_config`.
+    forced = dict.fromkeys(DISABLED, "off") | {"plan_cache_mode": "force_generic_plan"}
+    save = ", ".join(f"'SET LOCAL {name} = ' || current_setting('{name}')" for name in forced)
+    force = " ".join(f"SET LOCAL {name} = {value};" for name, value in forced.items())
+    return f"""
+            IF TG_OP = 'DELETE' AND current_setting('session_replication_role') <> 'replica' THEN
+                DECLARE
+                    restore_settings text := concat_ws('; ', {save});
+                    target record; address text; tenant_values jsonb; pending record; lanes text[]; lane text;
+                BEGIN
+                    {force}
+                    FOR target IN
+                        SELECT oid, relname, relrowsecurity FROM pg_class
+                        WHERE relname IN ('{NODE_STATES}', 'mesh_routing_table', '{DELIVERIES}')
+                        AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = TG_RELID)
+                        AND EXISTS (
+                            SELECT FROM pg_index WHERE indisprimary AND indnkeyatts = 1
+                            AND indrelid = to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.mesh_messages')
+                        )
+                    LOOP
+                        tenant_values := NULL;
+                        IF target.relrowsecurity THEN
+                            SELECT jsonb_object_agg(attname, to_jsonb(OLD) -> attname::text) INTO tenant_values
+                            FROM pg_depend JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
+                            WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass
+                            AND refobjid = target.oid;
+                            CONTINUE WHEN tenant_values IS NULL;
+                        END IF;
+                        FOREACH address IN ARRAY ARRAY[OLD.node_id, OLD.node_name]::text[] LOOP
+                            CONTINUE WHEN {_is_address_of("node_id")} OR {_is_address_of("node_name")};
+                            IF target.relname = '{NODE_STATES}' THEN
+                                DELETE FROM {{schema}}.{NODE_STATES} AS d WHERE node_id = address AND {_IS_OWN};
+                            ELSIF target.relname = 'mesh_routing_table' THEN
+                                DELETE FROM {{schema}}.mesh_routing_table AS d
+                                WHERE destination = address AND {_IS_OWN};
+                            ELSE{_cancel_deliveries()}
+                            END IF;
+                        END LOOP;
+                    END LOOP;
+                    EXECUTE restore_settings;
+                END;
+            END IF;
+"""
+
+
+def _is_address_of(column: str) -> str:
+    """Return the condition that a remaining node of the same tenant has `address` in a column."""
+    found = f"SELECT true FROM {{schema}}.nodes AS d WHERE {seek(column, 'address')} AND {_IS_OWN}"
+    return f"({found} ORDER BY {column} LIMIT 1) IS NOT NULL"
+
+
+def _cancel_deliveries() -> str:
+    """Return PL/pgSQL that cancels the deliveries to `address`, and takes its locks in the order of `cancel`.
+
+    A leased delivery only expires, because a handler may delete its own node and then acknowledge. An expired one stays
+    until a claim or `maintain` records its result.
+    """
+    listed = f"""
+        SELECT own.* FROM unnest(ARRAY['queued', 'leased', 'waiting', 'dead']) AS stored, LATERAL (
+            SELECT message_id, key FROM {{schema}}.{DELIVERIES} AS d
+            WHERE {is_listed("stored", "address")} AND {_IS_OWN} ORDER BY receiver, seq OFFSET 0
+        ) AS own
+    """
+    is_pending = f"{seek('message_id', 'pending.message_id')} AND receiver = address"
+    is_lane = f"{seek('receiver', 'address')} AND {seek_next('key', 'lane')}"
+    is_leased = "state = 'leased' AND available_at > clock_timestamp()"
+    has_expired = "state <> 'dead' AND expires_at <= clock_timestamp()"
+    return f"""
+                                CONTINUE WHEN NOT EXISTS ({listed});
+                                lanes := ARRAY(
+                                    SELECT key FROM ({listed}) AS keyed WHERE key IS NOT NULL
+                                    GROUP BY key ORDER BY key COLLATE "C"
+                                );
+                                FOREACH lane IN ARRAY lanes LOOP
+                                    PERFORM FROM {{schema}}.mesh_delivery_lanes WHERE {is_lane} FOR UPDATE;
+                                END LOOP;
+                                FOR pending IN
+                                    SELECT * FROM ({listed}) AS listed
+                                    ORDER BY message_id COLLATE "C"
+                                LOOP
+                                    PERFORM FROM {{schema}}.{DELIVERIES} WHERE {is_pending} FOR UPDATE;
+                                    DELETE FROM {{schema}}.{DELIVERIES}
+                                    WHERE {is_pending} AND ({is_leased} OR {has_expired}) IS NOT TRUE;
+                                    CONTINUE WHEN FOUND;
+                                    UPDATE {{schema}}.{DELIVERIES}
+                                    SET expires_at = least(expires_at, clock_timestamp()) WHERE {is_pending};
+                                END LOOP;
+                                FOREACH lane IN ARRAY lanes LOOP
+                                    SELECT message_id, key INTO pending FROM {{schema}}.{DELIVERIES}
+                                    WHERE receiver = address AND key = lane ORDER BY seq LIMIT 1;
+                                    IF FOUND THEN
+                                        UPDATE {{schema}}.{DELIVERIES} SET state = 'queued'
+                                        WHERE {is_pending} AND {as_filter("state = 'waiting'")};
+                                    ELSE
+                                        DELETE FROM {{schema}}.mesh_delivery_lanes WHERE {is_lane};
+                                    END IF;
+                                END LOOP;"""
 
 
 def _delete_ambiguous_state(*, unless: str = "") -> str:
@@ -269,7 +383,9 @@ def _function(name: str, body: str, sequence: str = SEQUENCE, settings: str = ""
                 RAISE insufficient_privilege USING MESSAGE = 'this function is for the tables of mesh_storage only';
             END IF;
         """
-    definition = f"DECLARE drawn bigint; BEGIN {guard} {body} END"
+    # An application may give `nodes` a column with the name of a variable, such as `address`.
+    options = "#variable_conflict use_variable\n" if name == "nodes_log" else ""
+    definition = f"{options}DECLARE drawn bigint; BEGIN {guard} {body} END"
     definition = definition.format(schema="%1$s", sequence="%2$L", namespace="%3$L")
     return f"""
         DO $do$

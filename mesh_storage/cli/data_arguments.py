@@ -116,8 +116,8 @@ def _nodes(add: AddCommand) -> None:
     show = add("show", "show a node with its state, routes and backlog")
     new = add("add", "add a node")
     change = add("set", "change a node")
-    delete = add("delete", "delete a node with its routes, but keep its state and deliveries")
-    decommission = add("decommission", "delete a node with its routes, state, routing entries and deliveries")
+    delete = add("delete", "delete a node with its routes, state, routing entries and deliveries")
+    decommission = add("decommission", "same as delete")
     label = add("label", "set and remove labels of a node")
     for command in (show, new, change, label, delete, decommission):
         command.add_argument("name", metavar="NAME", help=f"name{'' if command is new else ' or id'} of the node")

@@ -11,6 +11,7 @@ from mesh_storage import Mesh, MeshStorage, MeshStorageError, Node, NodeState, s
 from mesh_storage.errors import AlreadyExistsError, ConflictError, UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
+from tests.support.helpers import at_second
 
 
 @pytest.fixture(params=["sync", "asyncio"])
@@ -194,7 +195,7 @@ def test_result_is_deleted_with_its_message(cluster, storage, method):
     for sent in (old, kept):
         storage.messages.send(sent)
         storage.messages.ack(storage.messages.claim(sent.to_node), result=b"ok")
-    getattr(storage.messages, method)(old.id if method == "delete" else 2)
+    getattr(storage.messages, method)(old.id if method == "delete" else at_second(2))
     query = "SELECT message_id FROM mesh_outcomes WHERE message_id IN (%s, %s)"
     assert sql(cluster.url(), query, old.id, kept.id) == [(kept.id,)]
 

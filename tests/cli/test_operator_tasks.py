@@ -95,7 +95,7 @@ def test_cancel_affects_only_the_named_receiver(call, mesh_storage):
         ("routes add a a", False, "start and end at the same node"),
         ("tasks delete x", False, "there is no task 'x'"),
         ("nodes list --limit 0", False, "1 or more"),
-        ("nodes label a site=ams,rack=1", True, "separate them with spaces"),
+        ("nodes label a site=ams,rack=1", False, "separate them with spaces"),
     ],
 )
 def test_mistaken_command_gets_advice(call, command, succeeds, advice):

@@ -7,6 +7,7 @@ from mesh_storage._features.messaging.types import State
 from mesh_storage._postgres.statement import Statement
 from tests.history.background import ITEMS
 from tests.history.case import Case, make_cursor, make_message, page_twice, read_two_batches
+from tests.support.helpers import at_second
 from tests.support.repository_calls import DAY
 
 RESULTS = ("mesh_deliveries", "mesh_outcomes")
@@ -169,8 +170,8 @@ WRITES = [
     Case("messages.withdraw", lambda repo, rows: repo.withdraw(rows.name("msg")), PER_MESSAGE),
     Case("messages.withdraw with keys", lambda repo, rows: repo.withdraw(rows.name("next")), 9),
     Case("messages.withdraw of a broadcast", lambda repo, _: repo.withdraw("broadcast"), linear=RESULTS),
-    Case("messages.purge", lambda repo, rows: repo.purge(100_000, limit=rows.count), ITEMS),
-    Case("messages.purge of nothing", lambda repo, _: repo.purge(1)),
+    Case("messages.purge", lambda repo, rows: repo.purge(at_second(100_000), limit=rows.count), ITEMS),
+    Case("messages.purge of nothing", lambda repo, _: repo.purge(at_second(1))),
     Case("messages.cancel", lambda repo, _: repo.cancel("few"), 2 * ITEMS),
     Case("messages.cancel of a node", lambda repo, rows: repo.cancel(rows.fleet[0], held=True), 5),
     Case("messages.cancel of some", lambda repo, rows: repo.cancel("busy", rows.names("msg")), ITEMS),

@@ -40,7 +40,7 @@ def list_reads(name, kind, model):
 
 
 def list_writes(name, kind, model, make, *, written, deleted):
-    """`written` counts a row and its parents, and `deleted` counts a row and its descendants."""
+    """`written` counts a row and its parents, and `deleted` counts a row, its descendants and their runtime data."""
 
     def make_new(rows):
         return [make(rows, number) for number in rows.new_numbers()]
@@ -63,7 +63,7 @@ def list_writes(name, kind, model, make, *, written, deleted):
         Case(
             f"{name}.delete_many",
             lambda repo, rows: repo.delete_many(model.id.in_(rows.ids(kind))),
-            min(deleted, 4) * ITEMS,
+            min(deleted, 10) * ITEMS,
             # A DELETE has no ORDER BY. Since PostgreSQL 17, it may pass once over another index that contains the id.
             linear=(model.__tablename__,),
         ),
@@ -140,10 +140,10 @@ CASES = [
     Case("routes.for_node in", lambda repo, rows: repo.for_node(rows.id("node"), direction="in"), 2),
     Case("routes.for_node both", lambda repo, rows: repo.for_node(rows.id("node"), direction="both"), 2),
     Case("meshes.set_join_key", lambda repo, rows: repo.set_join_key(rows.id("mesh"), None)),
-    Case("nodes.decommission", lambda repo, rows: repo.decommission(rows.ids("node")), 6 * ITEMS),
+    Case("nodes.decommission", lambda repo, rows: repo.decommission(rows.ids("node")), 10 * ITEMS),
     Case("nodes.label", lambda repo, rows: repo.label(rows.id("node"), {"rack": "7"})),
-    *list_writes("meshes", "mesh", Mesh, make_mesh, written=1, deleted=3 * ITEMS),
-    *list_writes("nodes", "node", Node, make_node, written=2, deleted=4),
+    *list_writes("meshes", "mesh", Mesh, make_mesh, written=1, deleted=10 * ITEMS),
+    *list_writes("nodes", "node", Node, make_node, written=2, deleted=10),
     *list_writes("routes", "route", Route, make_route, written=3, deleted=1),
     Case("nodes.put_many by name", put_by_name, 2 * ITEMS),
 ]

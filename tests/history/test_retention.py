@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mesh_storage._features import retention_sql
-from tests.support.helpers import ids, listening, message
+from tests.support.helpers import at_second, ids, listening, message
 
 pytestmark = pytest.mark.one_server  # A distributed database has no broadcasts.
 
@@ -50,7 +50,7 @@ def test_statements_are_bounded_among_held_messages_and_broadcasts(storage, raw,
     raw.execute("VACUUM (INDEX_CLEANUP on) mesh_deliveries")
     calls = {
         "maintain": lambda: storage.maintain(messages_older_than=60).messages,
-        "purge": lambda: storage.messages.purge(2000),
+        "purge": lambda: storage.messages.purge(at_second(2000)),
     }
     removed, reads, deletions = measure_statements(calls[method])
     assert removed == 4
@@ -87,7 +87,7 @@ def test_purge_deletes_the_oldest_messages_wherever_a_step_ends(storage, raw, mo
     left = {f"m-{number}": size for number, size in enumerate(sizes)}
     while True:
         oldest = [name for name, size in left.items() if size is not None][:limit]
-        assert storage.messages.purge(2, limit=limit) == len(oldest)
+        assert storage.messages.purge(at_second(2), limit=limit) == len(oldest)
         left = {name: size for name, size in left.items() if name not in oldest}
         assert ids(storage.messages.stream()) == [*left]
         assert raw.execute("SELECT count(*) FROM mesh_outcomes").fetchone() == (sum(filter(None, left.values())),)

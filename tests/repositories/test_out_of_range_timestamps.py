@@ -10,7 +10,7 @@ from sqlalchemy import DateTime, inspect, select, text
 
 from mesh_storage import LogEntry, MeshStorage, NodeState, StateEntry, UnitOfWork
 from mesh_storage.models.base import Base
-from mesh_storage.models.inspection import attribute_names, table_of
+from mesh_storage.models.inspection import attribute_names, columns_of, table_of
 from tests.support import both_apis
 from tests.support.helpers import Raw
 from tests.support.keyed_repositories import FACTORIES
@@ -36,7 +36,7 @@ AT_THE_EDGE = {"0001-01-01 00:00:00+00": FIRST, "9999-12-31 23:59:59.999999+00":
 
 def times_of(model: type[Base]) -> dict[str, str]:
     """Return a mapping from attribute name to column name for a model's timestamp columns."""
-    names = zip(attribute_names(model), table_of(model).columns, strict=True)
+    names = zip(attribute_names(model), columns_of(model), strict=True)
     # Skip `expires_at`, because an extreme value makes the entry either expired or permanent.
     return {name: column.name for name, column in names if isinstance(column.type, DateTime) and name != "expires_at"}
 

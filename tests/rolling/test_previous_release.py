@@ -198,6 +198,9 @@ def test_roles_of_the_previous_release_need_no_new_grant(mesh_storage_databases,
             schema.upgrade(url)
             with MeshStorage.open(service) as storage:
                 storage.run(lambda uow: uow.state.put("a", b"kept"))
+                storage.messages.send(storage.messages.store(message(1)), receivers=["c", "d"])
+                storage.messages.ack(storage.messages.claim(["c", "d"], limit=2))
+                storage.messages.send(message(1), receivers=["c", "d"])  # Only the digest shows that it is a retry.
             status, said = release.run(reader, "-m", "mesh_storage", "backup", tmp_path / "backup")
             assert status == 0, said
         finally:

@@ -293,7 +293,7 @@ def test_distribute_detects_concurrently_sent_message_with_different_receiver(
         schema.distribute(mesh_storage_url)
     send(2)  # Sending still works as it did before the attempt.
     with storage.begin() as uow:
-        assert uow.messages.purge(2**40) == 0
+        assert uow.messages.purge(2**33) == 0
         claimed = uow.messages.claim("audit", limit=2)
         assert [each.message.content for each in claimed] == [message(number).content for number in (1, 2)]
         uow.messages.ack(claimed)

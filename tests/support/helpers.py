@@ -6,7 +6,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
@@ -230,6 +230,11 @@ def values(batch: Batch) -> dict[str, Any]:
 
 
 # Messages and their deliveries
+
+
+def at_second(timestamp: int) -> datetime:
+    """Return a cutoff for messages with tiny timestamps, which `purge` would take for an age."""
+    return datetime.fromtimestamp(timestamp, UTC)
 
 
 def message(number: int | str, to: str = "b", **columns: Any) -> Message:

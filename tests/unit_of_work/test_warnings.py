@@ -32,8 +32,7 @@ def test_each_mistake_is_logged_once_per_call_site(storage, caplog):
             uow.state.put("kept", b"")
             storage.state.put("direct", b"")
             uow.commit()
-        storage.messages.purge(3600)
-    assert list_warnings(caplog) == [*["uncommitted"] * 3, *["direct_write"] * 2, "purge_cutoff"]
+    assert list_warnings(caplog) == [*["uncommitted"] * 3, *["direct_write"] * 2]
 
 
 def test_correct_code_is_not_logged(storage, caplog):
@@ -63,7 +62,7 @@ def test_only_the_task_of_a_unit_of_work_is_warned(mesh_storage_url, caplog):
         async with AsyncMeshStorage.open(mesh_storage_url) as storage, storage.unit_of_work() as uow:
             await uow.state.put("lost", b"")
             await asyncio.create_task(storage.state.put("of another task", b""))
-            await storage.messages.purge(60)
+            await storage.state.put("direct", b"")
 
     asyncio.run(main())
-    assert list_warnings(caplog) == ["direct_write", "purge_cutoff", "uncommitted"]
+    assert list_warnings(caplog) == ["direct_write", "uncommitted"]

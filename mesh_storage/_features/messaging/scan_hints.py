@@ -14,7 +14,15 @@ from weakref import WeakKeyDictionary
 
 from mesh_storage._util import clock
 
-BEGINNING = datetime.min.replace(tzinfo=UTC)
+
+class DuePosition(NamedTuple):
+    """A place in the order in which deliveries are claimed."""
+
+    due_at: datetime
+    seq: int = 0
+
+
+BEGINNING = DuePosition(datetime.min.replace(tzinfo=UTC))
 _FROM_THE_BEGINNING_S = 0.25
 """Seconds between scans that start at the beginning of the index. These scans find rows that were committed late and
 therefore sort before the low-water mark."""
@@ -45,8 +53,8 @@ FIRST = MessagePosition()
 class _Mark:
     """The low-water mark of one queue, and the timing of its scans from the beginning of the index."""
 
-    due_at: datetime
-    """The earliest due time that the last scan found."""
+    first: DuePosition
+    """The earliest delivery that the last scan found."""
     rescan_at: float = 0.0
     """The time, from `clock.now()`, at which the next scan starts at the beginning of the index."""
     not_before: float = 0.0
@@ -66,20 +74,20 @@ def queue_of(receivers: Sequence[str]) -> str | int:
 
 
 class LowWaterMarks:
-    """The earliest due time of each queue, as recently seen by one connection."""
+    """The earliest delivery of each queue, as recently seen by one connection."""
 
     def __init__(self) -> None:
         self._known: dict[str | int, _Mark] = {}
         self.has_met_hidden = False
         """Whether a scan has found a delivery whose message may be hidden by row-level security."""
 
-    def of(self, queue: str | int) -> datetime:
-        """Return the due time at which the next scan of `queue` should start."""
+    def of(self, queue: str | int) -> DuePosition:
+        """Return the position at which the next scan of `queue` should start."""
         mark = self._known.get(queue)
-        return BEGINNING if mark is None or clock.now() >= mark.rescan_at else mark.due_at
+        return BEGINNING if mark is None or clock.now() >= mark.rescan_at else mark.first
 
-    def note(self, queue: str | int, due_at: datetime, begun: datetime, rows: int, seconds: float) -> None:
-        """Record a scan's earliest due time, starting point, row count and duration.
+    def note(self, queue: str | int, first: DuePosition, begun: DuePosition, rows: int, seconds: float) -> None:
+        """Record a scan's earliest delivery, starting point, row count and duration.
 
         If scans from the beginning of the index are repeatedly slow, they are run less often. The backoff grows until
         these scans take 2% of the elapsed time, regardless of the number of dead index entries. Rows that were
@@ -90,8 +98,8 @@ class LowWaterMarks:
         if mark is None:
             if len(self._known) >= _MAX_MARKS:
                 self._known.clear()
-            mark = self._known[queue] = _Mark(due_at)
-        mark.due_at = due_at
+            mark = self._known[queue] = _Mark(first)
+        mark.first = first
         if begun != BEGINNING:
             mark.last_scan = rows, seconds
             return

@@ -3,9 +3,16 @@
 Foreign keys delete a node's outgoing routes before its incoming ones, so two neighbors would wait for each other. A
 deletion therefore first locks the rows of its cascade, parents before children, in the order of their ids. Each table
 takes its own statement, whose snapshot includes the rows that were added while the previous one waited.
+
+The trigger function `nodes_log` removes the runtime data of a deleted node for every writer. The repositories then
+remove what a trigger must leave: leased and expired deliveries, rows on Citus workers or under unusual policies, and
+the data under a name whose last nodes are deleted concurrently.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from mesh_storage._postgres.index_access import seek
 from mesh_storage._postgres.statement import Statement, StatementVariants
@@ -20,10 +27,22 @@ def _lock(table: str, key: str, ids: str, more: str = "") -> str:
     """
 
 
+class CascadeLocks(NamedTuple):
+    """The statements that lock the rows of a deletion, down to its nodes."""
+
+    privileges: Statement
+    """Selects whether the role may run `steps`, and `LOCK_ROUTES`. The cascade itself needs no such privilege."""
+    steps: tuple[Statement, ...]
+    """Each takes the ids that the previous one has returned. The last returns the ids and names of the nodes."""
+
+
+def _has_privileges(tables: Iterable[str], *kinds: str) -> str:
+    return " AND ".join(f"has_table_privilege('{table}', '{kind}')" for table in tables for kind in kinds)
+
+
 def _check_privileges(*tables: str) -> Statement:
-    """Return a statement that passes the ids on if the role may lock the tables. A cascade needs no such privilege."""
-    checks = (f"has_table_privilege('{table}', '{kind}')" for table in tables for kind in ("SELECT", "UPDATE"))
-    return Statement(f"{_GIVEN} WHERE {' AND '.join(checks)}", id="text[]")
+    checks = (_has_privileges(locked, "SELECT", "UPDATE") for locked in (tables, ["routes"]))
+    return Statement(f"SELECT {', '.join(checks)}")
 
 
 def _find_children(table: str, key: str, parent: str) -> str:
@@ -44,18 +63,14 @@ def _delete(table: str, key: str) -> StatementVariants:
 _ROUTES = " UNION ALL ".join(_find_children("routes", "route_id", f"{end}_node_id") for end in ("source", "target"))
 
 LOCK_ROUTES = Statement(f"SELECT count(*) FROM ({_lock('routes', 'route_id', _ROUTES)}) AS locks", id="text[]")
-NODE_CASCADE = (
-    _check_privileges("nodes", "routes"),
-    Statement(_lock("nodes", "node_id", _GIVEN), id="text[]"),
-    LOCK_ROUTES,
-)
-MESH_CASCADE = (
-    _check_privileges("mesh", "nodes", "routes"),
-    Statement(_lock("mesh", "mesh_id", _GIVEN), id="text[]"),
-    Statement(_lock("nodes", "node_id", _find_children("nodes", "node_id", "mesh_id")), id="text[]"),
-    LOCK_ROUTES,
-)
 LOCK_NODES = Statement(_lock("nodes", "node_id", _GIVEN, ", node_name"), id="text[]")
+_LOCK_MEMBERS = Statement(
+    _lock("nodes", "node_id", _find_children("nodes", "node_id", "mesh_id"), ", node_name"), id="text[]"
+)
+NODE_CASCADE = CascadeLocks(_check_privileges("nodes"), (LOCK_NODES,))
+MESH_CASCADE = CascadeLocks(
+    _check_privileges("mesh", "nodes"), (Statement(_lock("mesh", "mesh_id", _GIVEN), id="text[]"), _LOCK_MEMBERS)
+)
 LOCK_NAMES = Statement(
     """
     SELECT pg_advisory_xact_lock_shared(hashtext('mesh_storage.names'), bucket),
@@ -86,3 +101,21 @@ UNUSED_KEYS = Statement(
 )
 """Returns the given ids and names that refer to no node."""
 DELETE_ENTRIES = (_delete("mesh_node_state", "node_id"), _delete("mesh_routing_table", "destination"))
+
+
+def _check_access(table: str, *further_tables: str) -> str:
+    is_shared = f"row_security_active('nodes') AND NOT row_security_active('{table}')"
+    may_delete = _has_privileges([table, *further_tables], "SELECT", "UPDATE", "DELETE")
+    has_trigger = "SELECT indnkeyatts = 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
+    return f"{may_delete} AND NOT ({is_shared} AND ({has_trigger}))"
+
+
+MAY_REMOVE = Statement(
+    f"""
+    SELECT {_check_access("mesh_node_state")}, {_check_access("mesh_routing_table")},
+        {_check_access("mesh_deliveries", "mesh_delivery_lanes")}
+    """
+)
+"""Selects whether the role removes states, routing entries and deliveries itself. A tenant leaves a table without a
+policy to the trigger, because it cannot see whether another tenant's node has the same name. In a distributed
+database, the trigger removes nothing."""

@@ -150,6 +150,11 @@ def _set(options: argparse.Namespace, storage: MeshStorage) -> Answer:
 
 def _parse_label(argument: str) -> tuple[str, str | None]:
     key, equals, value = argument.partition("=")
+    following = value.split(",")[1:]
+    if any("=" in part or part.endswith("-") for part in following) or "," in key:
+        raise InvalidInputError(
+            f"{argument!r} looks like several labels; separate them with spaces, as in `site=ams role=gateway`"
+        )
     if equals:
         return key, value
     if not key.endswith("-"):
@@ -159,9 +164,6 @@ def _parse_label(argument: str) -> tuple[str, str | None]:
 
 def _label(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     changes = dict(map(_parse_label, options.labels))
-    for key, value in changes.items():
-        if value and "=" in value.partition(",")[2]:
-            warn(options, f"the value of {key!r} is {value!r}; to set several labels, separate them with spaces")
     with storage.begin() as uow:
         named = node_named(uow, options.name, options.mesh)
         node = uow.nodes.label(named.id, changes)
@@ -190,38 +192,20 @@ def _count_permitted(storage: MeshStorage, keys: list[str], count: Callable[[Mes
         return 0
 
 
-def _survey(options: argparse.Namespace, storage: MeshStorage) -> tuple[Node, int, str, str]:
-    """Return a node, its number of routes, a description of both, and a description of its runtime data."""
+def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
     with storage.begin(read_only=True) as uow:
         node = node_named(uow, options.name, options.mesh)
         count = uow.routes.count(routes.touching(node))
         keys = [node.id] if uow.nodes.count(Node.name == node.name) > 1 else [node.id, node.name]
     found = {noun: _count_permitted(storage, keys, count_rows) for noun, count_rows in _RUNTIME_DATA.items()}
+    runtime = [counted(number, noun) for noun, number in found.items() if number]
     place = "" if node.mesh is None else f" {_in_mesh(node.mesh.name)}"
-    runtime = ", ".join(counted(number, noun) for noun, number in found.items() if number)
-    return node, count, f"node {node.name!r}{place} with {counted(count, 'route')}", runtime
-
-
-def _delete(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    node, count, described, runtime = _survey(options, storage)
-    if runtime:
-        described += (
-            f", leaving behind {runtime} under its name or its id {node.id} (`queue cancel` removes deliveries, and "
-            "`nodes decommission` in place of `nodes delete` leaves nothing)"
-        )
-    if count:
-        confirm(options, f"this deletes {described}")
-    storage.nodes.delete(node.id)
-    return Exit.OK, {"deleted": node.name, "routes": count}, f"deleted {described}"
-
-
-def _decommission(options: argparse.Namespace, storage: MeshStorage) -> Answer:
-    node, count, described, runtime = _survey(options, storage)
-    described += runtime and f", {runtime}"
+    described = f"node {node.name!r}{place} with {', '.join([counted(count, 'route'), *runtime])}"
     if count or runtime:
         confirm(options, f"this deletes {described}")
-    storage.nodes.decommission(node.id)
-    return Exit.OK, {"decommissioned": node.name, "routes": count}, f"decommissioned {described}"
+    storage.nodes.delete(node.id)
+    verb = "deleted" if options.action == "delete" else "decommissioned"
+    return Exit.OK, {verb: node.name, "routes": count}, f"{verb} {described}"
 
 
 ACTIONS = {
@@ -231,5 +215,5 @@ ACTIONS = {
     "set": _set,
     "label": _label,
     "delete": _delete,
-    "decommission": _decommission,
+    "decommission": _delete,
 }

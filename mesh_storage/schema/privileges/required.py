@@ -28,7 +28,7 @@ _NEEDED = {
 SERVICE: Grants = {
     **_NEEDED,
     # SELECT ... FOR UPDATE requires the UPDATE privilege on at least one column.
-    "mesh_messages": ("SELECT", "INSERT", "UPDATE (queued)", "DELETE"),
+    "mesh_messages": ("SELECT", "INSERT", "UPDATE (queued)", "UPDATE (mesh_receivers_digest)", "DELETE"),
     LOG: ("SELECT",),
     EPOCH: ("SELECT",),
     VERSION_TABLE: ("SELECT",),

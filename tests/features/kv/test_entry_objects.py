@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from mesh_storage import ConfigEntry, ConflictError, InvalidInputError, Message, Node, NotFoundError
+from mesh_storage import AlreadyExistsError, ConfigEntry, ConflictError, InvalidInputError, Message, Node, NotFoundError
 from mesh_storage._util import call_sites
 from tests.support import both_apis
 from tests.support.helpers import message, undone
@@ -136,7 +136,7 @@ def test_commit_refuses_only_an_assignment_that_no_write_of_its_key_follows(stor
     ],
     ids=["send", "send_many"],
 )
-def test_only_a_claimed_message_that_keeps_its_id_is_reported(storage, events, send):
+def test_only_a_claimed_message_that_keeps_its_id_is_rejected(storage, send):
     original = Message(id="1", from_node="a", to_node="b", content=b"")
     for _ in range(2):
         send(storage.messages, original)
@@ -144,10 +144,9 @@ def test_only_a_claimed_message_that_keeps_its_id_is_reported(storage, events, s
     delivery.message.id = "2"
     for _ in range(2):
         send(storage.messages, delivery.message)
-    assert events() == []
     (delivery,) = storage.messages.claim("b")
-    send(storage.messages, delivery.message)
-    assert events() == ["not_forwarded"]
+    with pytest.raises(AlreadyExistsError, match="belongs to a delivery"):
+        send(storage.messages, delivery.message)
 
 
 def test_in_place_edit_is_stored_only_by_a_write(storage):
@@ -309,9 +308,9 @@ def test_assignment_to_a_state_that_was_read_with_its_node_is_never_lost(storage
         assert storage.node_states.get(node.id).state == {"load": 1}
 
 
-def test_message_of_an_extended_receipt_counts_as_claimed(storage, events):
+def test_message_of_an_extended_receipt_counts_as_claimed(storage):
     storage.messages.send(Message(id="1", from_node="a", to_node="b", content=b""))
     (claimed,) = storage.messages.claim("b")
     (extended,) = storage.messages.extend(claimed.receipt, 60, receiver="b")
-    storage.messages.send(extended.message)
-    assert events() == ["not_forwarded"]
+    with pytest.raises(AlreadyExistsError, match="belongs to a delivery"):
+        storage.messages.send(extended.message)

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from mesh_storage import AlreadyExistsError, ConflictError, MeshStorage, UnitOfWork
 from mesh_storage._features.messaging import scan_hints
-from mesh_storage._features.messaging.scan_hints import BEGINNING, LowWaterMarks
+from mesh_storage._features.messaging.scan_hints import BEGINNING, DuePosition, LowWaterMarks
 from tests.support import sync_api
 from tests.support.helpers import Raw, claim, message, send, take
 from tests.support.keyed_repositories import entries_read
@@ -160,7 +160,7 @@ def test_claim_finds_late_commit_soon_after_one_slow_scan(
 def test_scan_position_cache_holds_at_most_1000_receivers() -> None:
     made = LowWaterMarks()
     for number in range(5000):
-        made.note(str(number), datetime(2026, 1, 1, 12, tzinfo=UTC), BEGINNING, 1, 0.001)
+        made.note(str(number), DuePosition(datetime(2026, 1, 1, 12, tzinfo=UTC)), BEGINNING, 1, 0.001)
     assert len(made._known) <= 1000
 
 

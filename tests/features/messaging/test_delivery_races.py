@@ -12,7 +12,7 @@ import pytest
 
 from mesh_storage import MeshStorage, Message, UnitOfWork
 from tests.support import sync_api
-from tests.support.helpers import claim, message, send, take
+from tests.support.helpers import at_second, claim, message, send, take
 from tests.support.processes import eventually
 from tests.support.races import against
 
@@ -74,8 +74,8 @@ def test_purge_skips_message_that_is_being_enqueued(storage: MeshStorage) -> Non
     storage.run(lambda uow: uow.messages.store(Message(id="m", from_node="a", to_node="b", content=b"", timestamp=1)))
     with storage.begin() as uow:
         assert uow.messages.enqueue(since=0) == 1
-        assert storage.run(lambda other: other.messages.purge(10)) == 0
-    assert storage.run(lambda uow: uow.messages.purge(10)) == 0
+        assert storage.run(lambda other: other.messages.purge(at_second(10))) == 0
+    assert storage.run(lambda uow: uow.messages.purge(at_second(10))) == 0
     assert take(storage) == ["m"]
 
 

@@ -8,9 +8,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from mesh_storage import Message, SerializationError
-from tests.support import both_apis
-from tests.support.helpers import consume_all, logged
+from mesh_storage import AlreadyExistsError, MeshStorage, Message, SerializationError, send_statement
+from tests.support import both_apis, roles
+from tests.support.helpers import consume_all, ids
 from tests.support.processes import eventually
 
 # Shared fixtures
@@ -97,23 +97,85 @@ def test_unpickled_delivery_can_be_acknowledged(storage):
     assert storage.messages.ack(pickle.loads(pickle.dumps(storage.messages.claim("b"))))  # noqa: S301
 
 
+def send_concurrently(storage, messages):
+    with ThreadPoolExecutor(8) as threads:
+        [*threads.map(storage.messages.send, messages)]
+
+
+def store_and_send(storage, messages, **options):
+    storage.messages.store_many(messages)
+    for message in messages:
+        storage.messages.send(message, **options)
+
+
+def store_and_enqueue(storage, messages):
+    storage.run(lambda uow: uow.session.add_all(messages))
+    storage.messages.enqueue(since=0)
+
+
+FIRST_SENDS = {
+    "batch": (["b"], send_concurrently),
+    "send_many": (["b"], lambda storage, messages: storage.messages.send_many(messages)),
+    "enqueue": (["b"], store_and_enqueue),
+    "stored": (["b"], store_and_send),
+    "stored, to others": (
+        ["c", "d"],
+        lambda storage, messages: store_and_send(storage, messages, receivers=["d", "c"]),
+    ),
+    "to others": (
+        ["b", "c"],
+        lambda storage, messages: [storage.messages.send(message, receivers=["c", "b"]) for message in messages],
+    ),
+    "send_statement": (
+        ["c"],
+        lambda storage, messages: storage.run(
+            lambda uow: [uow.session.execute(send_statement(message, receivers=["c"])) for message in messages]
+        ),
+    ),
+}
+
+
 @pytest.mark.one_server  # A distributed database rejects other receivers.
-@pytest.mark.parametrize("first", ["direct", "concurrent", "unit of work"])
-@pytest.mark.parametrize("is_rebuilt", [False, True])
-def test_send_to_a_new_receiver_is_reported_but_a_retry_is_not(storage, caplog, monkeypatch, first, is_rebuilt):
-    monkeypatch.setattr("mesh_storage._features.messaging.repeated_sends.is_first_report", lambda *_: True)
-    messages = [packet(str(number)) for number in range(8 if is_rebuilt else 20)]
-    if first == "unit of work":
-        storage.run(lambda uow: [uow.messages.send(message, receivers=["b"]) for message in messages])
-    else:
-        with ThreadPoolExecutor(1 if first == "direct" else 8) as threads:
-            [*threads.map(storage.messages.send, messages)]
-    storage.messages.ack(storage.messages.claim("b", limit=20))
-    for receiver in ("b", "c", "b"):
-        caplog.clear()
-        for message in messages:
-            storage.messages.send(packet(message.id) if is_rebuilt else message, receivers=[receiver])
-        assert len(logged(caplog, "not_forwarded")) == (len(messages) if receiver == "c" else 0)
+@pytest.mark.parametrize("first", FIRST_SENDS)
+def test_send_to_other_receivers_raises_but_a_retry_is_harmless(storage, first):
+    receivers, send = FIRST_SENDS[first]
+    send(storage, [packet(str(number)) for number in range(8)])
+    for expected in (8 * len(receivers), 0):
+        for others in (["e"], [*receivers, "e"]):
+            with pytest.raises(AlreadyExistsError, match="'0' was sent to other receivers"):
+                storage.messages.send(packet("0"), receivers=others)
+        if receivers == ["b"]:
+            assert storage.messages.send_many([packet("0")]) == 0
+        else:
+            with pytest.raises(AlreadyExistsError, match="'0' was sent to other receivers"):
+                storage.messages.send_many([packet("new"), packet("0")])
+            with pytest.raises(AlreadyExistsError, match="'0' was sent to other receivers"):
+                send_concurrently(storage, [packet("0")] * 4)
+        storage.messages.send(packet("0"), receivers=[*receivers, *receivers])
+        claimed = storage.messages.claim(["b", "c", "d", "e"], limit=99)
+        assert len(claimed) == expected
+        storage.messages.ack(claimed)
+
+
+@pytest.mark.one_server
+@pytest.mark.parametrize("digest", [None, b""], ids=["before the upgrade", "after the upgrade"])
+def test_send_of_an_earlier_release_is_compared_with_its_remaining_deliveries(storage, raw, digest):
+    storage.messages.send(packet(), receivers=["c", "d"])
+    raw.execute("UPDATE mesh_messages SET mesh_receivers_digest = %s", [digest])
+    storage.messages.ack(storage.messages.claim("c"))
+    storage.messages.send(packet(), receivers=["c", "d"])
+    with pytest.raises(AlreadyExistsError):
+        storage.messages.send(packet(), receivers=["e"])
+    assert ids(storage.messages.claim(["c", "d", "e"], limit=9)) == ["m"]
+
+
+@pytest.mark.one_server
+def test_stored_message_is_sent_without_the_privilege_to_record_its_receivers(storage, raw, mesh_storage_url, service):
+    with MeshStorage.open(service.url(mesh_storage_url)) as restricted:
+        raw.execute(f"REVOKE UPDATE (mesh_receivers_digest) ON mesh_messages FROM {roles.NAME}")
+        for _ in range(2):
+            store_and_send(restricted, [packet()], receivers=["c", "d"])
+    assert storage.messages.backlog().due == 2
 
 
 def test_delivery_with_a_mock_message_has_the_same_receipt(storage):

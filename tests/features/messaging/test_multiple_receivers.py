@@ -12,7 +12,7 @@ import pytest
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, UnitOfWork
 from mesh_storage._features.messaging import types
-from tests.support import both_apis
+from tests.support import both_apis, races
 from tests.support.helpers import EMPTY, HOUR, Raw, at_once, backlog, claim, ids, message, pages, send, settle
 from tests.support.processes import eventually
 
@@ -211,8 +211,6 @@ def test_cancel_removes_unleased_deliveries_and_unblocks_their_keys(storage: Mes
         assert uow.messages.cancel("b", ["m-1", "m-2", "m-4", "m-9"]) == 1
         assert uow.messages.cancel("c") == 0
     settle(storage, "nack", [first], delay=HOUR)
-    with storage.begin() as uow:
-        assert uow.messages.cancel("b", ["m-1"]) == 1
     assert ids(claim(storage)) == ["m-6", "m-3"]
     raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'm-3'")
     with storage.begin() as uow:
@@ -227,12 +225,15 @@ def test_cancel_removes_unleased_deliveries_and_unblocks_their_keys(storage: Mes
     assert ids(claim(storage)) == ["m-8"]
 
 
-def test_cancel_skips_delivery_being_claimed_by_another_transaction(storage: MeshStorage) -> None:
+def test_cancel_waits_for_a_delivery_that_is_being_claimed(storage: MeshStorage) -> None:
     send(storage, 1, 2)
-    with storage.begin() as uow:
-        deliveries = uow.messages.claim("b")
-        assert storage.run(lambda other: other.messages.cancel("b")) == 1
-        uow.messages.ack(deliveries)
+    claimed: list[Any] = []
+    cancelled = races.against(
+        storage, lambda uow: claimed.extend(uow.messages.claim("b")), lambda uow: uow.messages.cancel("b")
+    )
+    assert cancelled == 1
+    storage.messages.nack(claimed, delay=0)
+    assert claim(storage) == []
     assert backlog(storage) == EMPTY
 
 

@@ -14,7 +14,7 @@ from mesh_storage._features import retention_sql
 from mesh_storage._features.messaging import scan_hints
 from mesh_storage.testing import Databases
 from tests.support import sync_api
-from tests.support.helpers import undone
+from tests.support.helpers import at_second, undone
 from tests.support.keyed_repositories import entries_read
 
 # Shared fixtures
@@ -41,7 +41,7 @@ def store(storage: MeshStorage, *timestamps: int) -> None:
 
 
 def purge(storage: MeshStorage, before: int = 1000, limit: int = 3) -> int:
-    return storage.run(lambda uow: uow.messages.purge(before, limit=limit))
+    return storage.run(lambda uow: uow.messages.purge(at_second(before), limit=limit))
 
 
 @pytest.mark.parametrize("timestamps", [range(ROWS), [5] * ROWS], ids=["in time", "at one time"])
@@ -61,7 +61,7 @@ def test_purge_does_not_rescan_rows_passed_by_earlier_batches(
         for _ in range(ROWS // STEP):
             with storage.begin() as uow:
                 before = entries_read(uow, "mesh_messages", "mesh_deliveries")
-                assert uow.messages.purge(ROWS, limit=STEP) == STEP
+                assert uow.messages.purge(at_second(ROWS), limit=STEP) == STEP
                 costs.append(entries_read(uow, "mesh_messages", "mesh_deliveries") - before)
     assert costs[-1] <= 2 * costs[0]
     assert purge(storage, ROWS) == 0
@@ -72,9 +72,9 @@ def test_purge_deletes_old_message_committed_after_earlier_batch(storage: MeshSt
     assert purge(storage, 105) == 3
     storage.run(lambda uow: uow.messages.store(message(50, 1)))
     with storage.begin() as uow:
-        assert uow.messages.purge(105, limit=3) == 3
+        assert uow.messages.purge(at_second(105), limit=3) == 3
         assert sorted(found.timestamp for found in uow.messages.stream()) == [*range(105, 110)]
-        assert uow.messages.purge(105, limit=3) == 0
+        assert uow.messages.purge(at_second(105), limit=3) == 0
 
 
 @pytest.mark.parametrize("by", ["rollback", "savepoint", "commit"])
@@ -83,16 +83,16 @@ def test_purge_restarts_from_oldest_message_after_rollback(storage: MeshStorage,
     with storage.unit_of_work() as uow:
         if by == "savepoint":
             with undone(uow):
-                assert uow.messages.purge(200, limit=3) == 3
+                assert uow.messages.purge(at_second(200), limit=3) == 3
         else:
-            assert uow.messages.purge(200, limit=3) == 3
+            assert uow.messages.purge(at_second(200), limit=3) == 3
         if by == "commit":
             uow.session.execute(text("CREATE TEMPORARY TABLE deferred (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)"))
             uow.session.execute(text("INSERT INTO deferred VALUES (1), (1)"))
             with pytest.raises(MeshStorageError):
                 uow.commit()
     with storage.begin() as uow:
-        assert uow.messages.purge(200, limit=1) == 1
+        assert uow.messages.purge(at_second(200), limit=1) == 1
         assert uow.messages.find("m-0000") is None
 
 
@@ -102,9 +102,9 @@ def test_purge_restarts_from_oldest_message_when_saved_position_expires(
     monkeypatch.setattr(scan_hints, "_REMOVING_S", 0.0)
     store(storage, *range(100, 110))
     with storage.begin() as uow:
-        assert uow.messages.purge(200, limit=3) == 3
+        assert uow.messages.purge(at_second(200), limit=3) == 3
         uow.messages.store(message(50, 1))
-        assert uow.messages.purge(200, limit=1) == 1
+        assert uow.messages.purge(at_second(200), limit=1) == 1
         assert uow.messages.find("m-0050") is None
 
 

@@ -157,7 +157,7 @@ def test_deleting_message_also_deletes_its_results(storage: MeshStorage, raw: Ra
         raw.execute("DELETE FROM mesh_messages")
         storage.maintain()
     else:
-        argument = {"delete": "m-1", "delete_many": ["m-1"], "purge": 2**40}[how]
+        argument = {"delete": "m-1", "delete_many": ["m-1"], "purge": 2**33}[how]
         storage.run(lambda uow: getattr(uow.messages, how)(argument))
     assert outcomes(raw) == 0
 
@@ -251,7 +251,7 @@ def test_backlog_counts_only_direct_successor_of_expired_delivery_as_due(storage
     assert (backlog(storage).due, backlog(storage).oldest_due) == (0, None)
     assert storage.run(lambda uow: uow.messages.cancel("b", ["m-2"])) == 1
     assert (backlog(storage).due, backlog(storage).oldest_due.total_seconds() < 600) == (1, True)
-    assert storage.run(lambda uow: (uow.messages.cancel("b", held=True), uow.messages.purge(2**40))) == (1, 3)
+    assert storage.run(lambda uow: (uow.messages.cancel("b", held=True), uow.messages.purge(2**33))) == (1, 3)
 
 
 @pytest.mark.parametrize("is_cleaned_up", [False, True])

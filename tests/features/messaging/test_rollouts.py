@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from mesh_storage import InvalidInputError, Message, Node
-from tests.support import kept_storage
+from tests.support import kept_storage, races
 from tests.support.helpers import refused
 
 kept = kept_storage.kept
@@ -61,21 +61,39 @@ def test_withdraw_keeps_outcomes_and_leases_and_unblocks_ordering_keys(messages)
     assert {delivery.message.id for delivery in messages.claim(FLEET, limit=9)} == {"earlier", f"after {FLEET[240]}"}
 
 
-def test_withdraw_skips_a_delivery_that_is_being_claimed(storage):
+@pytest.mark.one_server
+@pytest.mark.parametrize("commit", [True, False])
+def test_withdraw_waits_for_a_delivery_that_is_being_claimed(storage, raw, commit):
     storage.messages.send(command("up", "gw"))
-    with storage.begin() as uow:
-        assert uow.messages.claim("gw")
-        assert storage.messages.withdraw("up") == 0
-
-
-def test_repeated_withdraw_cancels_a_claimed_delivery_once_it_is_due(storage, raw):
-    storage.messages.send(command("up", "gw"))
-    assert storage.messages.claim("gw")
-    assert storage.messages.withdraw("up") == 0
+    cancelled = races.against(
+        storage, lambda uow: uow.messages.claim("gw"), lambda uow: uow.messages.withdraw("up"), commit=commit
+    )
+    assert cancelled == (0 if commit else 1)
     raw.execute("UPDATE mesh_deliveries SET available_at = now()")  # The lease expires.
-    assert storage.messages.count_results("up") == Counter(due=1)
-    assert storage.messages.withdraw("up") == 1
     assert not storage.messages.claim("gw")
+
+
+@pytest.mark.parametrize("how", ["withdraw", "cancel"])
+@pytest.mark.parametrize("end", ["nack", "backoff", "lapse", "ack", "bury"])
+def test_cancelled_lease_can_be_settled_but_is_never_retried(storage, raw, how, end):
+    messages = storage.messages
+    for name in ("up", "next"):
+        messages.send(command(name, "gw"), key="k")
+    (delivery,) = messages.claim("gw")
+    assert (messages.withdraw("up") if how == "withdraw" else messages.cancel("gw", ["up"])) == 0
+    messages.extend(delivery, 60)
+    assert not messages.claim("gw")
+    if end == "ack":
+        messages.ack(delivery, result=b"ok")
+    elif end == "bury":
+        messages.bury(delivery, "failed")
+        messages.redrive("gw")
+    elif end == "lapse":
+        raw.execute("UPDATE mesh_deliveries SET available_at = now() WHERE message_id = 'up'")
+    else:
+        messages.nack(delivery, delay=0 if end == "nack" else None)
+    assert [claimed.message.id for claimed in messages.claim("gw", limit=2)] == ["next"]
+    assert messages.count_results("up") == {"done" if end == "ack" else "expired": 1}
 
 
 def test_unknown_message_has_no_results(storage):

@@ -63,10 +63,10 @@ def test_each_filter_selects_the_same_nodes_in_every_method(storage, nodes):
     nodes.add(Node(name="other", ip_address="10.0.0.1"))
     names = ["match-1", "match-2"]
     values = {"mesh_id": mesh.id, "status": "STATUS_ACTIVE", "region_id": "north", "labels": {"site": "ams"}}
-    storage.node_states.put_many({name: {} for name in names})
     for filters in (*({name: value} for name, value in FILTERS.items()), FILTERS):
         assert not nodes.exists(**filters)
         nodes.add_many(Node(name=name, ip_address="10.0.0.2", **values) for name in names)
+        storage.node_states.put_many({name: {} for name in names})
         storage.node_states.mark_lost(0)
         assert nodes.exists(**filters)
         assert nodes.count(**filters) == 2

@@ -206,10 +206,11 @@ def test_mark_lost_does_not_affect_change_queries_for_other_tables(storage: Mesh
 
 def test_stale_supports_paging_and_can_exclude_deleted_nodes(storage: MeshStorage, raw: Raw) -> None:
     ids = add(storage, 7)
+    storage.nodes.delete(ids[1])
+    storage.node_states.put(ids[1], {})  # The device is still running.
     silence(raw, ids[3:], minutes=5)
     silence(raw, ids[:3], minutes=9)  # These states have the same timestamp, so they are sorted by id.
     with storage.begin() as uow:
-        uow.nodes.delete(ids[1])
         found: list[str] = []
         last: NodeState | None = None
         while part := uow.node_states.stale(MINUTE, 2, after=last):

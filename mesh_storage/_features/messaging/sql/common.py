@@ -9,7 +9,10 @@ from mesh_storage._postgres.index_access import as_filter, in_shard, seek, seek_
 from mesh_storage._postgres.statement import Plan, Statement
 from mesh_storage.models.delivery_tables import HAS_LISTED_STATE, STATE_OF_LISTS
 
-_TYPES = {"token": "bigint", "next_token": "bigint", "floor": "timestamptz", "stored_at": "timestamptz"}
+_TYPES = {
+    **dict.fromkeys(("token", "next_token", "floor_seq"), "bigint"),
+    **dict.fromkeys(("floor", "stored_at"), "timestamptz"),
+}
 _ELEMENTS = {
     **dict.fromkeys(("id", "message_id", "receiver", "receivers", "from_node", "to_node", "key"), "text"),
     **dict.fromkeys(("token", "seq", "attempts", "timestamp", "position", "count"), "bigint"),

@@ -94,13 +94,20 @@ DELETE_OUTCOMES = statement("DELETE FROM mesh_outcomes WHERE message_id = ANY(:i
 `forgotten`, because a policy may show a result only while its message exists."""
 
 
-_IS_UNLEASED = f"(state <> 'leased' OR available_at <= {CLOCK_TIMESTAMP})"
-
-
 def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: bool = False) -> Statement:
-    """Return the statement that deletes the deliveries that the query `found` selects, if they meet `condition`."""
-    # A locked delivery is being claimed or settled by another transaction, so it is treated as leased.
-    is_free = f"{condition} AND {HAS_EXPIRED} IS NOT TRUE" + ("" if held else f" AND {_IS_UNLEASED}")
+    """Return the statement that deletes the deliveries that the query `found` selects, if they meet `condition`.
+
+    Without `held`, a leased delivery expires instead, so that only its holder can still settle it. The statement waits
+    for a delivery that is being claimed or requeued, which would otherwise escape both.
+    """
+    is_open = f"{condition} AND {HAS_EXPIRED} IS NOT TRUE"
+    is_held = "false" if held else f"state = 'leased' AND available_at > {CLOCK_TIMESTAMP}"
+    expired = f"""
+        expired AS (
+            UPDATE mesh_deliveries AS d SET expires_at = least(d.expires_at, taken.moment)
+            FROM taken WHERE {is_delivery("taken", "taken.is_held", many_receivers=many_receivers)}
+        ),
+    """
     has_expired = f"EXISTS (SELECT FROM found WHERE {HAS_EXPIRED})" if held else "false"
     return statement(
         f"""
@@ -109,15 +116,16 @@ def _cancel(found: str, condition: str = "true", *, held: bool, many_receivers: 
             ORDER BY receiver COLLATE "C", message_id COLLATE "C"
         ),
         lanes AS MATERIALIZED ({lock_lanes(f"found AS d WHERE {condition}", many_receivers=many_receivers)}),
-        free AS MATERIALIZED (
-            SELECT locked.* FROM found CROSS JOIN LATERAL (
-                SELECT message_id, receiver FROM mesh_deliveries AS d
-                WHERE {is_delivery("found", is_free, many_receivers=many_receivers)}
-                FOR UPDATE {"" if held else "SKIP LOCKED"}
+        taken AS MATERIALIZED (
+            SELECT locked.*, {CLOCK_TIMESTAMP} AS moment FROM found CROSS JOIN LATERAL (
+                SELECT message_id, receiver, {is_held} AS is_held FROM mesh_deliveries AS d
+                WHERE {is_delivery("found", is_open, many_receivers=many_receivers)} FOR UPDATE
             ) AS locked WHERE {LANES_ARE_LOCKED} AND {condition}
         ),
+        {"" if held else expired}
         cancelled AS (
-            DELETE FROM mesh_deliveries AS d USING free WHERE {is_delivery("free", many_receivers=many_receivers)}
+            DELETE FROM mesh_deliveries AS d USING taken
+            WHERE {is_delivery("taken", "NOT taken.is_held", many_receivers=many_receivers)}
             RETURNING d.receiver, d.key, d.seq, d.state
         ),
         heads AS (SELECT receiver, key, seq FROM cancelled WHERE key IS NOT NULL AND state <> 'waiting')
@@ -154,8 +162,8 @@ def cancel_all(*, many_receivers: bool) -> Statement:
 
 _OF_MESSAGE = "FROM mesh_deliveries WHERE message_id = :message_id"
 WITHDRAW = _cancel(f"SELECT * {_OF_MESSAGE}", "state <> 'dead'", held=False, many_receivers=True)
-"""Deletes a message's due, delayed and waiting deliveries, and returns the same columns as `cancel`."""
-WITHDRAWN_RECEIVERS = statement(f"SELECT receiver {_OF_MESSAGE} AND state <> 'dead' AND {_IS_UNLEASED}")
+"""Deletes a message's due, delayed and waiting deliveries and expires its leased ones, like `cancel`."""
+WITHDRAWN_RECEIVERS = statement(f"SELECT receiver {_OF_MESSAGE} AND state <> 'dead'")
 WITHDRAW_FROM_ONE = _cancel(f"SELECT * {_OF_MESSAGE} AND receiver = :receiver", "state <> 'dead'", held=False)
 """The variant of `WITHDRAW` for a distributed database, where a statement cannot lock rows in several shards."""
 _IS_DEAD_OR_EXPIRED = f"state = 'dead' OR {HAS_EXPIRED}"

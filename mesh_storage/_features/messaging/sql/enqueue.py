@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
+from hashlib import sha256
 
 from mesh_storage._features.messaging.sql.common import find_message, find_messages, statement
 from mesh_storage._features.messaging.sql.store import CHECKS, GIVEN_MESSAGES, STORED, insert_messages
@@ -87,16 +88,13 @@ def _send_one(stored: str, *, keyed: bool) -> Statement:
     )
 
 
-# A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database has no
-# unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. This error is intended, because the message and its
-# deliveries could otherwise be stored in different shards.
 @cache
 def send(*, keyed: bool, to_others: bool) -> Statement:
     """Return the statement that stores and queues a message. It returns no row if the id already exists.
 
     With `keyed`, the message has an ordering key. With `to_others`, it has receivers other than its `to_node`.
     """
-    insert = insert_messages(queued=True, conflict_target="(id)" if to_others else "")
+    insert = insert_messages(queued=True, to_others=to_others)
     return _send_one(insert.render_one(), keyed=keyed)
 
 
@@ -113,6 +111,23 @@ _MARK_QUEUED = f"""
 def send_stored(*, keyed: bool) -> Statement:
     """Return the statement that queues a stored message. It returns no row if the message has been queued before."""
     return _send_one(_MARK_QUEUED, keyed=keyed)
+
+
+MAY_RECORD_RECEIVERS = statement("SELECT has_column_privilege('mesh_messages', 'mesh_receivers_digest', 'UPDATE')")
+"""Revision 0041 grants this privilege, but `mesh-storage roles` of an earlier release revokes it again."""
+RECORD_RECEIVERS = statement(
+    f"""
+    UPDATE mesh_messages SET mesh_receivers_digest = :receivers_digest WHERE ctid = ({find_message("ctid", ":id")})
+    """
+)
+"""Follows `send_stored` for receivers other than the message's `to_node`."""
+KNOWN_RECEIVERS = statement(
+    """
+    SELECT message_id, receiver FROM mesh_deliveries WHERE message_id = ANY(:id)
+    UNION ALL SELECT message_id, receiver FROM mesh_outcomes WHERE message_id = ANY(:id)
+    """
+)
+"""Selects the receivers that still have a delivery or a result. Earlier releases leave no other record of them."""
 
 
 _STORE_MANY = f"stored AS ({insert_messages(queued=True).render_select(GIVEN_MESSAGES, *CHECKS)})"
@@ -219,6 +234,11 @@ ENQUEUE = StatementVariants(
 )
 """Queues stored messages that have never been queued. The distributed variant waits for locked messages instead
 of skipping them."""
+
+
+def digest_receivers(receivers: list[str], to_node: str) -> bytes:
+    """Return the value of `mesh_receivers_digest` for the result of `receivers_of`. A name cannot contain NUL."""
+    return b"" if receivers == [to_node] else sha256("\0".join(receivers).encode()).digest()
 
 
 def receivers_of(receivers: Iterable[str] | None, to_node: str) -> list[str]:

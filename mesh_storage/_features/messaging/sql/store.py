@@ -37,14 +37,19 @@ STORED = "id, timestamp, created_at, to_node"
 """The columns that are returned for a message that was inserted, or marked as queued."""
 
 
-def insert_messages(*, queued: bool, conflict_target: str = "", returning: str = STORED) -> InsertTemplate:
-    """Return the INSERT of new messages, which skips existing ones."""
+def insert_messages(*, queued: bool, to_others: bool = False, returning: str = STORED) -> InsertTemplate:
+    """Return the INSERT of new messages, which skips existing ones. With `to_others`, it stores `:receivers_digest`."""
+    names = f"{_NAMES}{', queued' if queued else ''}"
     timestamp = "coalesce(CAST(:timestamp AS bigint), floor(extract(epoch FROM now()))::bigint)"
-    return InsertTemplate(
-        f"INSERT INTO mesh_messages ({_NAMES}{', queued' if queued else ''})",
-        f":id, :from_node, :to_node, :content, {timestamp}{', true' if queued else ''}",
-        f"ON CONFLICT {conflict_target} DO NOTHING RETURNING {returning}",
-    )
+    row = f":id, :from_node, :to_node, :content, {timestamp}{', true' if queued else ''}"
+    if to_others:
+        names += ", mesh_receivers_digest"
+        row += ", :receivers_digest"
+    # A message that is sent to receivers other than its `to_node` needs a globally unique id. A distributed database
+    # has no unique constraint on `id` alone, so it rejects `ON CONFLICT (id)`. This error is intended, because the
+    # message and its deliveries could otherwise be stored in different shards.
+    conflict = f"ON CONFLICT {'(id)' if to_others else ''} DO NOTHING RETURNING {returning}"
+    return InsertTemplate(f"INSERT INTO mesh_messages ({names})", row, conflict)
 
 
 STORE = statement(insert_messages(queued=False, returning="timestamp, created_at").render_one())
@@ -58,7 +63,7 @@ STORE_MANY = statement(f"WITH stored AS ({_INSERT_MANY}) SELECT count(*) FROM st
 because Citus reports the number of selected rows for an INSERT ... SELECT."""
 _SELECT = f"SELECT {MESSAGE_COLUMNS} FROM mesh_messages AS m"
 # Comparing against a stored message needs only a digest of the content, which can be as large as 256 MiB.
-DIGEST_COLUMNS = MESSAGE_COLUMNS.replace("m.content", "sha256(m.content)")
+DIGEST_COLUMNS = MESSAGE_COLUMNS.replace("m.content", "sha256(m.content)") + ", m.mesh_receivers_digest"
 # The query also filters by receiver, because in a distributed database other receivers may have messages with the same
 # id.
 SELECT_STORED = Statement(find_message(DIGEST_COLUMNS, ":id", ":to_node"), plan=Plan.ONE_ROW, id="text")
@@ -158,10 +163,15 @@ def arrays(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
     return columns | {"timestamp": []} if timestamps.count(None) == len(timestamps) else columns
 
 
+def read_stored(row: Row) -> tuple[Message, bytes | None]:
+    """Split a row of `DIGEST_COLUMNS` into the message and the digest of its receivers."""
+    return MESSAGES.load.of_values(row[:-1]), row[-1]
+
+
 def is_same(stored: Message, values: dict[str, Any]) -> bool:
     """Return whether a stored message has the given values. A timestamp of None in `values` is ignored.
 
-    `stored` must come from `SELECT_STORED` or `SELECT_MANY`.
+    `stored` must come from `read_stored`.
     """
     values = values | {"content": sha256(values["content"]).digest()}
     return all(

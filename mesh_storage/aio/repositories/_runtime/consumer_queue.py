@@ -9,7 +9,7 @@ from mesh_storage._citus import worker_calls
 from mesh_storage._features.messaging import scan_hints
 from mesh_storage._features.messaging.consumer_options import ConsumeOptions
 from mesh_storage._features.messaging.handler_call import HandlerCall, identify_lease, make_batches
-from mesh_storage._features.messaging.scan_hints import BEGINNING, queue_of
+from mesh_storage._features.messaging.scan_hints import BEGINNING, DuePosition, queue_of
 from mesh_storage._features.messaging.sql import ack as ack_sql
 from mesh_storage._features.messaging.sql import batches as batches_sql
 from mesh_storage._features.messaging.sql import claim as claim_sql
@@ -132,12 +132,12 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         floor = marks.of(queue)
         started = clock.now()
         ((now, due_at),) = await self._transaction.fetch_all(
-            claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor}
+            claim_sql.NEXT_DUE, {"receiver": receivers, "floor": floor.due_at, "floor_seq": floor.seq}
         )
         is_due = due_at is not None and due_at <= now
         seconds = clock.now() - started
         if floor == BEGINNING and not is_due and seconds > scan_hints.LONG_S:
-            marks.note(queue, now, floor, 0, seconds)
+            marks.note(queue, DuePosition(now), floor, 0, seconds)
         return is_due, None if is_due or floor != BEGINNING else due_at or MAX_TIME
 
     async def may_have_due(self, receivers: Sequence[str]) -> bool:
@@ -148,7 +148,8 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         shards = await load_shard_map(self._transaction)
         if shards is None or not shards.has_functions:
             return True
-        parameters = {"anchor": receivers[0], "floor": BEGINNING, "receiver": list[str](), "limit": claim_sql.AHEAD}
+        floor = BEGINNING.due_at
+        parameters = {"anchor": receivers[0], "floor": floor, "receiver": list[str](), "limit": claim_sql.AHEAD}
         row = await self._transaction.fetch_one(worker_calls.POLL, parameters)
         if row is None:
             return True
