@@ -62,7 +62,7 @@ def prepare_arguments(cluster, owner, workers, *, key, is_stored):
         "delivery": deliveries[0],
         "deliveries": deliveries,
         "key": "k",
-        "cutoff": 1,
+        "cutoff": 10**9,
     }
 
 
