@@ -69,6 +69,10 @@ def create_prerequisites(connection: Driver, manifest: Manifest) -> None:
                 value(connection, _EXISTS, need.kind, need.names, need.arguments)
         except _UNKNOWN_OBJECT:
             execute(connection, need.definition)
+            if need.kind == "function" and " SECURITY DEFINER" in need.definition:  # The backup lacks its revocations.
+                execute(
+                    connection, f"REVOKE ALL ON FUNCTION {quoted(*need.names)}({', '.join(need.arguments)}) FROM PUBLIC"
+                )
     for name, definition in manifest.definitions.items():
         if value(connection, f"SELECT {'to_regprocedure' if name.endswith(')') else 'to_regtype'}(%s)", name) is None:
             execute(connection, definition)

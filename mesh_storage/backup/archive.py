@@ -18,7 +18,7 @@ from mesh_storage.backup.dump_script import Entry, TableData
 from mesh_storage.errors import ConfigurationError, ConflictError
 from mesh_storage.models import table_names
 from mesh_storage.schema.migrations import frozen_sql
-from mesh_storage.schema.sql_helpers import Driver, column, quoted, rows, value
+from mesh_storage.schema.sql_helpers import Driver, column, execute, quoted, rows, value
 from mesh_storage.schema.triggers import library_tables as library_triggers
 
 logger = logging.getLogger("mesh_storage")
@@ -29,7 +29,8 @@ _REPORT = 1 << 20
 """The number of bytes of row data to load between progress reports."""
 _INDEXES = ("INDEX", "CONSTRAINT", "FK CONSTRAINT")
 _AFTER_ROWS = (*_INDEXES, "INDEX ATTACH", "CHECK CONSTRAINT", "STATISTICS")
-_LAST = ("TRIGGER", "RULE", "COMMENT", "MATERIALIZED VIEW DATA")
+_REFRESH = "MATERIALIZED VIEW DATA"
+_LAST = ("TRIGGER", "RULE", "COMMENT", _REFRESH)
 """The entries that follow the library's migrations, which a trigger must not see, and a rule could block."""
 _PARTS = ("COMMENT", "DEFAULT", "SEQUENCE OWNED BY", "INDEX ATTACH")
 """The entries that complete another entry's object, and apply only if that object is new."""
@@ -54,7 +55,7 @@ _MISSING_PREREQUISITE_ERRORS = (
     psycopg.errors.CharacterNotInRepertoire,
     psycopg.errors.UntranslatableCharacter,
 )
-_DUPLICATE_ERRORS = (psycopg.errors.DuplicateObject, psycopg.errors.DuplicateFunction)
+_DUPLICATE_ERRORS = (psycopg.errors.DuplicateObject, psycopg.errors.DuplicateFunction, psycopg.errors.UniqueViolation)
 # Each object's catalog, schema and name, as pg_dump writes them with an empty `search_path`.
 _EXISTING = """
     SELECT catalog::bigint, coalesce(nspname::text, '-'), name FROM (
@@ -67,12 +68,13 @@ _EXISTING = """
             SELECT tableoid, conrelid, conname FROM pg_constraint
             UNION ALL SELECT tableoid, tgrelid, tgname FROM pg_trigger
             UNION ALL SELECT tableoid, ev_class, rulename FROM pg_rewrite
+            UNION ALL SELECT i.tableoid, indrelid, relname FROM pg_index AS i JOIN pg_class ON oid = indexrelid
             UNION ALL SELECT tableoid, polrelid, polname FROM pg_policy
         ) AS part (tableoid, relation, name) JOIN pg_class ON oid = relation
     ) AS objects (catalog, namespace, name) LEFT JOIN pg_namespace ON oid = namespace
     WHERE nspname IS DISTINCT FROM 'pg_catalog'
 """
-_PG_CLASS = 1259
+_PG_INDEX = 2610
 _PG_CONSTRAINT = 2606
 
 
@@ -152,9 +154,9 @@ class ArchiveLoader:
         return any(entry.kind in ("POLICY", "ROW SECURITY") for entry in self._postponed)
 
     def finish(self) -> None:
-        """Create the triggers and rules, fill the materialized views, and restrict the access to all of it."""
+        """Create the triggers and rules, restrict the access to everything, and fill the materialized views."""
         for entry in self._postponed:
-            if entry.kind in _LAST and entry.kind != "COMMENT":
+            if entry.kind in ("TRIGGER", "RULE"):
                 self._run(entry)
         for entry in self._postponed:
             if entry.kind in access.KINDS and not self._exists(entry):
@@ -162,10 +164,14 @@ class ArchiveLoader:
                 with translate_missing_prerequisites(entry.description):
                     if self._access.apply(entry, is_new=is_new):
                         self._created.add(entry.id)
-        self._access.finish()
+        # A materialized view that has got another owner stays empty, because that role cannot read the tables yet.
+        unfilled = self._access.finish()
+        self._connection.execute("SET LOCAL row_security = on")
         for entry in self._postponed:
-            if entry.kind == "COMMENT":
+            if entry.kind == "COMMENT" or (entry.kind == _REFRESH and unfilled.isdisjoint(entry.dependencies)):
                 self._run(entry)
+            elif entry.kind == _REFRESH:
+                unfilled.add(entry.id)
 
     def _list_existing(self) -> set[tuple[int, str, str]]:
         with catalog.searching(self._connection, ""):
@@ -190,9 +196,12 @@ class ArchiveLoader:
         return entry.kind in ("TABLE", "CONSTRAINT") and self._selection.tables.get(name, name) != name
 
     def _exists(self, entry: Entry) -> bool:
-        # A revision has replaced a unique constraint with an index of the same name.
-        index = (_PG_CLASS, entry.namespace, entry.name.rpartition(" ")[2] if entry.kind == "CONSTRAINT" else None)
-        return (entry.catalog, entry.namespace, entry.name) in self._existing or index in self._existing
+        if entry.kind == "INDEX":  # A renamed table may still have an index of that name.
+            ((table,), *_) = entry.find(dump_script.CREATE_INDEX)
+            names = [(_PG_INDEX, f"{dump_script.split_identifiers(table)[1]} {entry.name}")]
+        else:  # A revision has replaced a unique constraint with an index.
+            names = [(entry.catalog, entry.name), *([(_PG_INDEX, entry.name)] if entry.kind == "CONSTRAINT" else [])]
+        return any((catalog_oid, entry.namespace, name) in self._existing for catalog_oid, name in names)
 
     def _is_due(self, entry: Entry) -> bool:
         if entry.kind == "TABLE ATTACH":
@@ -219,6 +228,9 @@ class ArchiveLoader:
             return True
         if entry.kind == "TABLE" and entry.name != table_names.VERSION_TABLE:
             self._add_checks(entry)
+            for (name,) in entry.find(dump_script.GENERATED_COLUMN):  # The rows of the backup lack these columns.
+                with self._explain_errors(entry):
+                    execute(self._connection, f"SELECT {name} FROM {quoted(entry.namespace, entry.name)} LIMIT 0")
         return False
 
     def _add_checks(self, table: Entry) -> None:
@@ -238,7 +250,15 @@ class ArchiveLoader:
         except psycopg.errors.ForeignKeyViolation as error:
             raise overwriting.explain_foreign_keys({entry.name: error}) from error
         except psycopg.IntegrityError as error:
+            if error.diag.schema_name == "pg_catalog":  # Some kinds of objects report a duplicate in this way.
+                raise
             raise overwriting.explain_violation(error) from error
+        except psycopg.errors.DuplicateTable as error:
+            raise ConflictError(
+                f"{entry.description} cannot be created: {error.diag.message_primary}; {overwriting.UNCHANGED}. Rename "
+                "or drop that relation",
+                sqlstate=error.sqlstate,
+            ) from error
         except psycopg.errors.UndefinedColumn as error:
             raise ConflictError(
                 f"the backup has columns that the tables lack: {entry.description} fails with "

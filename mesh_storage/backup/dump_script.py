@@ -28,8 +28,10 @@ CREATE_POLICY = re.compile(
     % (_IDENTIFIER, _TABLE, _IDENTIFIER)
 )
 CHECK = re.compile(rb"(?ms)^    CONSTRAINT (%s) CHECK .*?(?=,\n    CONSTRAINT |\n\)(?:;|\n[A-Z]))" % _IDENTIFIER)
+CREATE_INDEX = re.compile(rb"(?m)^CREATE (?:UNIQUE )?INDEX %s ON (?:ONLY )?(%s)" % (_IDENTIFIER, _TABLE))
+GENERATED_COLUMN = re.compile(rb"(?m)^    (%s) .* GENERATED ALWAYS AS \(" % _IDENTIFIER)
 FORCE_ROW_SECURITY = re.compile(rb"(?m)^ALTER TABLE (?:ONLY )?(%s) FORCE ROW LEVEL SECURITY;$" % _TABLE)
-REVOKE_FROM_PUBLIC = re.compile(rb"(?m)^REVOKE .* FROM PUBLIC;$")
+REVOKE_FROM_PUBLIC = re.compile(rb'(?m)^REVOKE (?:%s|[^";])* FROM PUBLIC;$' % _QUOTED)
 SET_OWNER = re.compile(rb"(?m)^ALTER (.*) OWNER TO %s;$(?=(?:\n(?:--.*|SET .*)?)*\Z)" % _IDENTIFIER)
 """Matches the last statement of an entry, but no line of a function's body."""
 SET_LZ4 = re.compile(rb"(?m)^ALTER TABLE ONLY %s ALTER COLUMN %s SET COMPRESSION lz4;$" % (_TABLE, _IDENTIFIER))

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import psycopg
 
 from mesh_storage import schema
-from mesh_storage.backup import catalog, locks
+from mesh_storage.backup import catalog, locks, newer_tables
 from mesh_storage.backup.app_tables import find_with_partitions, is_version
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
@@ -76,6 +76,7 @@ def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_
     unnamed = find_with_partitions(
         existing.connection, [name for key, name in manifest.own_tables.items() if key not in named]
     )
+    unnamed |= newer_tables.existing(existing.connection, manifest)  # Only a prefix suggests that these are ours.
     if protected := sorted(".".join(name) for name in filled if name in unnamed):
         raise ConflictError(
             f"the restore would replace the rows of the application's tables {', '.join(protected)}; {UNCHANGED}. To "

@@ -25,6 +25,9 @@ logger = logging.getLogger("mesh_storage")
 
 _WITHOUT_ROWS = (*table_names.LOG_TABLES, table_names.COMMITS, table_names.REVISION_TABLE, *SEQUENCES)
 """The library's relations whose contents a restore starts anew."""
+_NEVER_SHARED = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
+_MARKER = "mesh_consensus_log"
+"""A table that every deployment has, whatever its revision."""
 _PROVIDER_ROLES = (
     "^(supabase_.+|pgbouncer|cloud_admin|neon_auth|rdsadmin|cloudsqladmin|alloydbadmin|azuresu|azure_superuser)$"
 )
@@ -126,7 +129,7 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
     namespace = location.namespace
     everything = [Relation(*row) for row in rows(connection, _RELATIONS)]
     relations = [relation for relation in everything if not relation.is_of_extension]
-    deployments = {table.namespace for table in relations if table.name == table_names.VERSION_TABLE} - {namespace}
+    deployments = {table.namespace for table in relations if table.name == _MARKER} - {namespace}
     shared = [name for name in column(connection, _SCHEMAS, _PROVIDER_ROLES, namespace) if name not in deployments]
     schemas = [namespace] if deployments else shared
     library = [relation for relation in relations if _is_of_library(relation, location, named or ())]
@@ -134,7 +137,10 @@ def find(connection: Driver, location: Location, named: Collection[str] | None) 
     others = [relation for relation in relations if relation.oid not in library_oids]
     if named is None:
         chosen = [relation for relation in others if relation.namespace in schemas]
-        _check_complete(connection, [table for table in others if table.namespace in {*shared} - {*schemas}])
+        # The tables of a deployment in `public` may be shared too.
+        elsewhere = {*shared, "public"} - {*schemas}
+        candidates = (table for table in others if table.namespace in elsewhere)
+        _check_complete(connection, [table for table in candidates if table.name not in _NEVER_SHARED])
     else:
         chosen = _find_named(relations, named, namespace)
     oids = library_oids | {relation.oid for relation in chosen}
@@ -342,6 +348,6 @@ _OWN_ENTRIES = f"""
             SELECT nspname = ANY(%(shared)s) FROM pg_extension AS e JOIN pg_namespace AS n ON n.oid = extnamespace
             WHERE e.oid = object
         )
-        ELSE (pg_identify_object(class, object, 0)).schema IN (SELECT quote_ident(unnest(%(schemas)s::text[])))
+        ELSE (pg_identify_object(class, object, 0)).schema IN (SELECT quote_ident(unnest(%(shared)s::text[])))
     END
 """

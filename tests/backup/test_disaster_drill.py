@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 
-import psycopg
 import pytest
 
 from mesh_storage import (
@@ -33,7 +32,7 @@ APPLICATION = """
         NEW.owner := normalize_owner(NEW.owner); RETURN NEW;
     END $$;
     CREATE FUNCTION billing.refund() RETURNS int LANGUAGE sql SECURITY DEFINER RETURN 1;
-    REVOKE EXECUTE ON FUNCTION billing.refund, mesh_delivery_hint FROM PUBLIC;
+    REVOKE EXECUTE ON FUNCTION billing.refund, mesh_delivery_hint, pg_sleep(float8) FROM PUBLIC;
 
     ALTER TABLE nodes ADD owner text CONSTRAINT owner_is_short CHECK (length(owner) < 20);
     CREATE INDEX nodes_owner_idx ON nodes (owner);
@@ -161,7 +160,11 @@ def test_restore_completes_a_deployed_database(application, bare, tmp_path):
     schema.deploy.upgrade_server(bare)
     with pytest.raises(ConflictError, match="the backup has columns that the tables lack"):
         backup.restore(bare, tmp_path / "monday")
-    run(bare, "ALTER TABLE nodes ADD owner text", "REVOKE EXECUTE ON FUNCTION mesh_delivery_hint FROM PUBLIC")
+    run(
+        bare,
+        "ALTER TABLE nodes ADD owner text",
+        "REVOKE EXECUTE ON FUNCTION mesh_delivery_hint, pg_sleep(float8) FROM PUBLIC",
+    )
     backup.restore(bare, tmp_path / "monday")
     assert dump(bare) == dump(application)
 
@@ -217,21 +220,49 @@ def test_named_table_brings_its_partitions_and_all_functions_that_can_exist(appl
     assert texts(application, "SELECT count(*) FROM billing.payments UNION ALL SELECT count(*) FROM orders") == [4, 4]
 
 
-def test_restored_function_does_not_gain_the_privileges_of_the_restoring_role(source, bare, tmp_path):
+@pytest.mark.parametrize(
+    ("kind", "sql"),
+    [
+        (
+            "FUNCTION",
+            "FUNCTION report() RETURNS bigint LANGUAGE sql SECURITY DEFINER RETURN (SELECT count(*) FROM nodes)",
+        ),
+        ("VIEW", "VIEW report AS SELECT count(*) FROM nodes"),
+        ("MATERIALIZED VIEW", "MATERIALIZED VIEW report AS SELECT count(*) FROM nodes"),
+    ],
+)
+def test_definer_keeps_its_owner_or_the_restore_fails(source, bare, tmp_path, kind, sql):
+    server, analyst = server_of(source), f"analyst_{ROLE}"
+    run(server, f"CREATE ROLE {analyst}", f"CREATE {sql}", f"ALTER {kind} report OWNER TO {analyst}")
+    try:
+        backup.backup(server, tmp_path / "monday")
+        run(bare, f"GRANT CREATE ON SCHEMA public TO {ROLE}")
+        with pytest.raises(ConfigurationError, match=f"report.* must keep its owner {analyst}"):
+            backup.restore(log_in(bare), tmp_path / "monday")
+        run(bare, f"REVOKE CREATE ON SCHEMA public FROM {ROLE}")
+        backup.restore(bare, tmp_path / "monday")
+        assert definition(bare) == definition(server)
+    finally:
+        run(bare, f"DROP OWNED BY {analyst}")
+        run(server, f"DROP OWNED BY {analyst}", f"DROP ROLE {analyst}")
+
+
+def test_restore_fails_instead_of_omitting_an_index_or_a_generated_column(source, bare, tmp_path):
     server = server_of(source)
-    for name, owner in (("kept", ROLE), ("closed", f"former_{ROLE}")):
-        run(
-            server,
-            *([] if owner == ROLE else [f"CREATE ROLE {owner}"]),
-            f"CREATE FUNCTION {name}() RETURNS name LANGUAGE sql SECURITY DEFINER RETURN current_user",
-            f"ALTER FUNCTION {name} OWNER TO {owner}",
-        )
+    run(
+        server,
+        "CREATE TABLE orders (reference text); CREATE UNIQUE INDEX reference_key ON orders (reference)",
+        "ALTER TABLE nodes ADD upper_name text GENERATED ALWAYS AS (upper(node_name)) STORED",
+        "CREATE TEXT SEARCH CONFIGURATION words (COPY = simple)",
+    )
     backup.backup(server, tmp_path / "monday")
-    run(server, "DROP FUNCTION kept, closed", f"DROP ROLE former_{ROLE}")
-    backup.restore(bare, tmp_path / "monday")
-    assert texts(log_in(bare), "SELECT kept()") == [ROLE]
-    with pytest.raises(psycopg.errors.InsufficientPrivilege):
-        texts(log_in(bare), "SELECT closed()")
+    backup.restore(server, tmp_path / "monday")
+    run(server, "ALTER TABLE orders RENAME TO broken_orders")
+    with pytest.raises(ConflictError, match="index reference_key cannot be created"):
+        backup.restore(server, tmp_path / "monday")
+    schema.deploy.upgrade_server(bare)
+    with pytest.raises(ConflictError, match=r"columns that the tables lack.*upper_name"):
+        backup.restore(bare, tmp_path / "monday")
 
 
 def test_backup_of_one_deployment_leaves_out_the_others(source, bare, tmp_path):
@@ -243,7 +274,6 @@ def test_backup_of_one_deployment_leaves_out_the_others(source, bare, tmp_path):
     run(
         server_of(source),
         "CREATE TABLE shared.plans (id int); CREATE FUNCTION shared.tenant() RETURNS text RETURN 'red'",
-        "CREATE FUNCTION shared.unused() RETURNS int RETURN 1",
         "CREATE POLICY own ON red.nodes USING (region_id = shared.tenant())",
     )
     backup.backup(red, tmp_path / "monday")
@@ -254,8 +284,10 @@ def test_backup_of_one_deployment_leaves_out_the_others(source, bare, tmp_path):
     others = "SELECT oid::regproc::text FROM pg_proc WHERE oid >= 16384 AND pronamespace <> 'red'::regnamespace"
     assert (texts(bare, others), texts(bare, "TABLE red.notes")) == (["shared.tenant"], [1])
 
-    run(server_of(source), "INSERT INTO shared.plans VALUES (1)")
-    with pytest.raises(InvalidInputError, match=r"would omit the shared tables shared\.plans; name the tables"):
+    run(server_of(source), "INSERT INTO shared.plans VALUES (1); CREATE TABLE prices AS SELECT 1")
+    with pytest.raises(
+        InvalidInputError, match=r"would omit the shared tables public\.prices, shared\.plans; name the tables"
+    ):
         backup.backup(red, tmp_path / "tuesday")
     assert [*backup.backup(red, tmp_path / "tuesday", tables=["notes"]).own_tables] == ["notes"]
 

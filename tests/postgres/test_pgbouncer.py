@@ -279,7 +279,7 @@ def test_transaction_pooling_rejects_options_in_url_and_pgoptions(
         pass
 
 
-@pytest.mark.parametrize("option", ["app.tenant%3Dred", "role%3Dpg_monitor", "search_path%3Dred,public"])
+@pytest.mark.parametrize("option", ["k8s.tenant%3Dred", "role%3Dpg_monitor", "search_path%3Dred,public"])
 def test_session_mode_pgbouncer_that_drops_an_option_is_rejected(
     opens: Open, mesh_storage_url: str, option: str, caplog
 ) -> None:

@@ -79,7 +79,7 @@ CURRENT = "SELECT name, current_setting(name, true) FROM unnest(%s::text[]) AS n
 _TIMEOUTS = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout")
 _ADDED_LATER = {"synchronous_commit": "on", "plan_cache_mode": "force_custom_plan"}
 
-_OPTION = re.compile(r"(?:-c\s*|--)([A-Za-z_.-]+)\s*=\s*((?:\\.|\S)*)")
+_OPTION = re.compile(r"(?:-c\s*|--)([^\s=]+)\s*=\s*((?:\\.|\S)*)")
 
 
 def as_options(parameters: dict[str, str]) -> str:

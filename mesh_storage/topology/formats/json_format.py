@@ -100,7 +100,8 @@ def _list_losses(unused: dict[str, Any], repeated: dict[str, None], options: Opt
     for key, items in unused.items():
         is_list = bool(items) and (isinstance(items, list) or _has_objects(items))
         headers = (parse_header(0, [*_unwrap({**item})], options) for item in _sample_items(items) if is_list)
-        if is_list and (normalized(key) in known or any(header and is_complete(header) for header in headers)):
+        is_nested = any(normalized(name) in known and _has_objects(inner) for name, inner in _as_object(items).items())
+        if is_nested or (is_list and (normalized(key) in known or any(map(is_complete, filter(None, headers))))):
             remedy = "move its items into the list that is imported, as objects; --lenient ignores it"
             messages[key] = f"this list seems to describe the network, but is not imported; {remedy}"
     return [Problem(f"key {quoted(key)}", "", message, (LENIENT,)) for key, message in messages.items()]
@@ -133,6 +134,9 @@ def _parse(text: str, source: str, options: Options, repeated: dict[str, None]) 
     members = _as_object(document)
     if {"Self", "Peer"} <= members.keys():  # `tailscale status --json` lists its own device separately.
         return {"devices": [members["Self"], *_as_object(members["Peer"]).values()]}
+    for wrapper in _WRAPPERS:
+        shadowed = (key for key, inner in _as_object(members.get(wrapper)).items() if members.get(key, inner) != inner)
+        repeated.update(dict.fromkeys(key for key in shadowed if _has_objects(members[wrapper][key])))
     return _unwrap(members)
 
 
