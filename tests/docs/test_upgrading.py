@@ -534,3 +534,12 @@ def test_checks_from_0_10_5_find_each_kind_of_damage(mesh_storage_url, raw, tmp_
     assert found == ([["reset"], [["other", "renamed"]], (0,)] if version else [[], [], (1,)])
     raw.execute(find_statement("Floats with excess digits", 1))
     assert raw.execute(exact).fetchone() == (1,)
+
+
+def test_unsafe_default_checks_list_only_the_affected_rows(mesh_storage: MeshStorage, raw: Connection) -> None:
+    is_open, protected = mesh_storage.meshes.add_many(Mesh(name=name, allow_join=True) for name in ("open", "safe"))
+    mesh_storage.meshes.set_join_key(protected.id, "correct horse")
+    mesh_storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1", labels={"site": "ams,role=hub", "rack": "1,2"}))
+    mesh_storage.node_states.put_many({"gw-1": 1, "deleted": 2})
+    found = [raw.execute(find_statement("Unsafe defaults", number)).fetchall() for number in (1, 2, 3)]
+    assert found == [[(is_open.id, "open")], [("deleted",)], [("gw-1", "site", "ams,role=hub")]]

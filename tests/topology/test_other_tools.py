@@ -334,3 +334,12 @@ def test_commented_row_of_an_export_is_refused(load, mesh_storage):
     load(NODES)
     with pytest.raises(topology.InvalidFileError, match="starts with #"):
         load(topology.export_text(mesh_storage).text.replace("\nb,", "\n#b,"))
+
+
+@pytest.mark.parametrize("key", ["data", "second_site"])
+def test_nested_list_of_nodes_is_not_dropped(tmp_path, key):
+    first, second = ([{"name": name, "ip_address": "10.0.0.1"}] for name in "ab")
+    (path := tmp_path / "nodes.json").write_text(json.dumps({"hosts": first, key: {"hosts": second}}))
+    with pytest.raises(topology.InvalidFileError) as raised:
+        topology.read_file(path)
+    assert raised.value.options == ("--lenient",)
