@@ -27,7 +27,7 @@ from mesh_storage.errors import ConfigurationError
 logger = logging.getLogger("mesh_storage")
 
 PREFIX = "MESH_STORAGE_"
-_GO_NAMES = {"max_connections": "pool_size", "MAX_CONNECTIONS": "POOL_SIZE"}
+_OTHER_NAMES = {"max_connections": "pool_size", "MAX_CONNECTIONS": "POOL_SIZE", "DATABASE_URL": "URL"}
 _KUBERNETES_VARIABLE = re.compile(
     r"\w+_(SERVICE_HOST=.*|SERVICE_PORT(_\w+)?=.*|PORT=(tcp|udp|sctp)://.*|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?=.*)",
     re.DOTALL,
@@ -159,7 +159,7 @@ def _warn(names: tuple[str, ...], known: frozenset[str], prefix: str) -> None:
 def _describe_problems(names: Iterable[str], known: Collection[str], prefix: str = "") -> str:
     problems: list[str] = []
     for name in names:
-        close = difflib.get_close_matches(_GO_NAMES.get(name, name), known, n=1)
+        close = difflib.get_close_matches(_OTHER_NAMES.get(name, name), known, n=1)
         suggestion = f"; did you mean '{prefix}{close[0]}'?" if close else ""
         problems.append(f"'{prefix}{name}': no such setting{suggestion}")
     return "; ".join(problems)

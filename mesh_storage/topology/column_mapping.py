@@ -52,6 +52,7 @@ _OTHER_END = re.compile(
 )
 _UPLINKS = ("switch", "router")
 _HOST_HEADERS = ("host", "hostname", "address")
+_OTHER_UNIT = re.compile("bandwidth[kgt]?bps|latency[nuµμ]?s")
 _MAX_LISTED = 40
 
 
@@ -304,6 +305,9 @@ class ColumnMapping:
                 problems.append(Problem(HEADER, header, message, (LENIENT,)))
             elif name == "labels" and self._is_ours and not self._is_graphml:
                 message = f'the labels must be a JSON object, such as {{"site": "ams"}}; {ignore} ignores them'
+                problems.append(Problem(HEADER, header, message, (ignore,)))
+            elif _OTHER_UNIT.fullmatch(normalized(header)):
+                message = f"{name!r} has another unit; convert the values; {show_option(ignore)} ignores them"
                 problems.append(Problem(HEADER, header, message, (ignore,)))
             elif column is None and name in self._own:
                 message = f"the nearest known column is {name!r}; correct the key; {show_option(ignore)} ignores it"

@@ -204,7 +204,7 @@ def test_distribute_allows_compatible_views_indexes_and_policies(mesh_storage_ur
         "CREATE POLICY p ON mesh_messages USING (from_node = 'x')",
     )
     schema.distribute(mesh_storage_url)
-    assert len(citus.methods) == len(table_names.TABLES)
+    assert len(citus.methods) == len({*table_names.TABLES} - {table_names.COMMITS})
 
 
 @pytest.mark.usefixtures("citus")

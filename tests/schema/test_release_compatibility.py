@@ -91,7 +91,7 @@ def test_backup_of_newer_schema_is_restorable_by_current_release(
 
 
 def test_backup_of_newer_schema_includes_unknown_library_tables(
-    later_url: str, mesh_storage_databases: Databases, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    later_url: str, mesh_storage_databases: Databases, tmp_path: Path
 ) -> None:
     execute(
         later_url,
@@ -99,16 +99,17 @@ def test_backup_of_newer_schema_includes_unknown_library_tables(
         "INSERT INTO mesh_later DEFAULT VALUES",
         "CREATE TABLE meshes_of_others (id int)",
     )
-    manifest = backup.backup(server(later_url), tmp_path / "backup")
+    manifest = backup.backup(server(later_url), tmp_path / "backup", tables=[])
     assert manifest.rows.keys() - {*table_names.TABLES} == {"mesh_later"}
     with mesh_storage_databases.fresh(with_schema=False) as url:
         for overwrite in (False, True):
-            backup.restore(server(url), tmp_path / "backup", overwrite=overwrite)
+            backup.restore(server(url), tmp_path / "backup", overwrite_all=overwrite)
             execute(url, "INSERT INTO mesh_later DEFAULT VALUES")
             assert rows(url, "SELECT min(id), count(*) FROM mesh_later") == [(1, 2)]
         with MeshStorage.open(url) as storage:
             assert storage.health().ok
-    assert "does not know: mesh_later" in caplog.text
+        with pytest.raises(ConflictError, match=r"public\.mesh_later"):  # The table may be the application's.
+            backup.restore(server(url), tmp_path / "backup", overwrite=True)
 
 
 @pytest.mark.parametrize(
@@ -120,13 +121,9 @@ def test_backup_of_newer_schema_includes_unknown_library_tables(
     ],
     ids=["type", "sequence", "partitioned"],
 )
-def test_backup_fails_when_newer_library_table_cannot_be_included(
-    later_url: str, tmp_path: Path, statements: str
-) -> None:
+def test_backup_includes_what_a_newer_library_table_needs(later_url: str, tmp_path: Path, statements: str) -> None:
     execute(later_url, statements)
-    with pytest.raises(SchemaMismatchError, match=r"type phase|sequence numbers|mesh_later \(partitioned"):
-        backup.backup(server(later_url), tmp_path / "backup")
-    assert list(tmp_path.iterdir()) == []
+    assert "mesh_later" in backup.backup(server(later_url), tmp_path / "backup", verify=True).rows
 
 
 @pytest.mark.heavy

@@ -343,3 +343,14 @@ def test_nested_list_of_nodes_is_not_dropped(tmp_path, key):
     with pytest.raises(topology.InvalidFileError) as raised:
         topology.read_file(path)
     assert raised.value.options == ("--lenient",)
+
+
+@pytest.mark.parametrize(
+    ("header", "column"),
+    [("Bandwidth (Gbps)", "bandwidth_mbps"), ("bandwidth_kbps", "bandwidth_mbps"), ("Latency (s)", "latency_ms")],
+)
+def test_refusal_does_not_offer_to_read_values_in_another_unit(tmp_path, header, column):
+    (path := tmp_path / "routes.csv").write_text(f"source,target,{header}\na,b,10\n")
+    with pytest.raises(topology.InvalidFileError, match="has another unit") as raised:
+        topology.read_file(path)
+    assert f"{column}={header}" not in " ".join(raised.value.options)
