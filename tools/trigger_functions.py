@@ -195,8 +195,11 @@ def _remove_runtime_data() -> str:
     """Return PL/pgSQL that deletes the state, routing entry and deliveries under a deleted node's id and name.
 
     The function's owner ignores policies. In a table that has any, it therefore deletes only the rows that agree with
-    the node in every column that the policies use, such as the tenant. Citus rejects a transaction in which two roles
-    write to one shard, so a distributed database leaves this work to the repositories.
+    the node in every column that the policies use, such as the tenant. A delivery without a policy belongs to the
+    tenant of its message. With FORCE ROW LEVEL SECURITY, the owner cannot see a namesake, so a shared table keeps the
+    rows under the name.
+    Citus rejects a transaction in which two roles write to one shard, so a distributed database leaves this work to the
+    repositories.
 
     A session keeps the plans of these statements, possibly from a time when the tables were empty. They are therefore
     forced, like those of the repositories.
@@ -204,32 +207,36 @@ def _remove_runtime_data() -> str:
     # These are SET commands, because a hardened database may not let the owner call `set_config`.
     forced = dict.fromkeys(DISABLED, "off") | {"plan_cache_mode": "force_generic_plan"}
     save = ", ".join(f"'SET LOCAL {name} = ' || current_setting('{name}')" for name in forced)
+    messages = "to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.mesh_messages')"
     force = " ".join(f"SET LOCAL {name} = {value};" for name, value in forced.items())
     return f"""
             IF TG_OP = 'DELETE' AND current_setting('session_replication_role') <> 'replica' THEN
                 DECLARE
                     restore_settings text := concat_ws('; ', {save});
-                    target record; address text; tenant_values jsonb; pending record; lanes text[]; lane text;
+                    target record; address text; tenant_values jsonb; message_values jsonb;
+                    pending record; lanes text[]; lane text;
                 BEGIN
                     {force}
                     FOR target IN
-                        SELECT oid, relname, relrowsecurity FROM pg_class
+                        SELECT oid, relname FROM pg_class
                         WHERE relname IN ('{NODE_STATES}', 'mesh_routing_table', '{DELIVERIES}')
                         AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = TG_RELID)
                         AND EXISTS (
                             SELECT FROM pg_index WHERE indisprimary AND indnkeyatts = 1
-                            AND indrelid = to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.mesh_messages')
+                            AND indrelid = {messages}
                         )
                     LOOP
-                        tenant_values := NULL;
-                        IF target.relrowsecurity THEN
-                            SELECT jsonb_object_agg(attname, to_jsonb(OLD) -> attname::text) INTO tenant_values
-                            FROM pg_depend JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
-                            WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass
-                            AND refobjid = target.oid;
-                            CONTINUE WHEN tenant_values IS NULL;
+                        tenant_values := {_select_tenant_values("target.oid")};
+                        CONTINUE WHEN NOT to_jsonb(OLD) ?& ARRAY(SELECT jsonb_object_keys(tenant_values));
+                        message_values := NULL;
+                        IF target.relname = '{DELIVERIES}' AND tenant_values IS NULL THEN
+                            message_values := nullif(
+                                jsonb_strip_nulls({_select_tenant_values(messages)}), jsonb_build_object()
+                            );
                         END IF;
                         FOREACH address IN ARRAY ARRAY[OLD.node_id, OLD.node_name]::text[] LOOP
+                            CONTINUE WHEN address <> OLD.node_id AND coalesce(tenant_values, message_values) IS NULL
+                                AND row_security_active(TG_RELID);
                             CONTINUE WHEN {_is_address_of("node_id")} OR {_is_address_of("node_name")};
                             IF target.relname = '{NODE_STATES}' THEN
                                 DELETE FROM {{schema}}.{NODE_STATES} AS d WHERE node_id = address AND {_IS_OWN};
@@ -244,6 +251,21 @@ def _remove_runtime_data() -> str:
                 END;
             END IF;
 """
+
+
+def _select_tenant_values(table: str) -> str:
+    """Return a subquery for the deleted node's values in the columns that a table's policies use, or else NULL.
+
+    A policy that looks up the address in `nodes` says nothing about the tenant once the node is gone.
+    """
+    return f"""(
+        SELECT jsonb_object_agg(attname, to_jsonb(OLD) -> attname::text) FROM pg_depend AS used
+        JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid JOIN pg_class ON pg_class.oid = attrelid
+        WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = {table}
+        AND relrowsecurity AND NOT (attname IN ('node_id', 'destination', 'receiver') AND EXISTS (
+            SELECT FROM pg_depend WHERE classid = used.classid AND objid = used.objid AND refobjid = TG_RELID
+        ))
+    )"""
 
 
 def _is_address_of(column: str) -> str:
@@ -261,7 +283,9 @@ def _cancel_deliveries() -> str:
     listed = f"""
         SELECT own.* FROM unnest(ARRAY['queued', 'leased', 'waiting', 'dead']) AS stored, LATERAL (
             SELECT message_id, key FROM {{schema}}.{DELIVERIES} AS d
-            WHERE {is_listed("stored", "address")} AND {_IS_OWN} ORDER BY receiver, seq OFFSET 0
+            WHERE {is_listed("stored", "address")} AND {_IS_OWN} AND (message_values IS NULL OR (
+                SELECT to_jsonb(m.*) @> message_values FROM {{schema}}.mesh_messages AS m WHERE m.id = d.message_id
+            )) ORDER BY receiver, seq OFFSET 0
         ) AS own
     """
     is_pending = f"{seek('message_id', 'pending.message_id')} AND receiver = address"

@@ -31,11 +31,12 @@ DECLARE drawn bigint; BEGIN
             IF TG_OP = 'DELETE' AND current_setting('session_replication_role') <> 'replica' THEN
                 DECLARE
                     restore_settings text := concat_ws('; ', 'SET LOCAL enable_seqscan = ' || current_setting('enable_seqscan'), 'SET LOCAL enable_sort = ' || current_setting('enable_sort'), 'SET LOCAL enable_incremental_sort = ' || current_setting('enable_incremental_sort'), 'SET LOCAL jit = ' || current_setting('jit'), 'SET LOCAL plan_cache_mode = ' || current_setting('plan_cache_mode'));
-                    target record; address text; tenant_values jsonb; pending record; lanes text[]; lane text;
+                    target record; address text; tenant_values jsonb; message_values jsonb;
+                    pending record; lanes text[]; lane text;
                 BEGIN
                     SET LOCAL enable_seqscan = off; SET LOCAL enable_sort = off; SET LOCAL enable_incremental_sort = off; SET LOCAL jit = off; SET LOCAL plan_cache_mode = force_generic_plan;
                     FOR target IN
-                        SELECT oid, relname, relrowsecurity FROM pg_class
+                        SELECT oid, relname FROM pg_class
                         WHERE relname IN ('mesh_node_state', 'mesh_routing_table', 'mesh_deliveries')
                         AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = TG_RELID)
                         AND EXISTS (
@@ -43,15 +44,31 @@ DECLARE drawn bigint; BEGIN
                             AND indrelid = to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.mesh_messages')
                         )
                     LOOP
-                        tenant_values := NULL;
-                        IF target.relrowsecurity THEN
-                            SELECT jsonb_object_agg(attname, to_jsonb(OLD) -> attname::text) INTO tenant_values
-                            FROM pg_depend JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
-                            WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass
-                            AND refobjid = target.oid;
-                            CONTINUE WHEN tenant_values IS NULL;
+                        tenant_values := (
+        SELECT jsonb_object_agg(attname, to_jsonb(OLD) -> attname::text) FROM pg_depend AS used
+        JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid JOIN pg_class ON pg_class.oid = attrelid
+        WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = target.oid
+        AND relrowsecurity AND NOT (attname IN ('node_id', 'destination', 'receiver') AND EXISTS (
+            SELECT FROM pg_depend WHERE classid = used.classid AND objid = used.objid AND refobjid = TG_RELID
+        ))
+    );
+                        CONTINUE WHEN NOT to_jsonb(OLD) ?& ARRAY(SELECT jsonb_object_keys(tenant_values));
+                        message_values := NULL;
+                        IF target.relname = 'mesh_deliveries' AND tenant_values IS NULL THEN
+                            message_values := nullif(
+                                jsonb_strip_nulls((
+        SELECT jsonb_object_agg(attname, to_jsonb(OLD) -> attname::text) FROM pg_depend AS used
+        JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid JOIN pg_class ON pg_class.oid = attrelid
+        WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass AND refobjid = to_regclass(quote_ident(TG_TABLE_SCHEMA) || '.mesh_messages')
+        AND relrowsecurity AND NOT (attname IN ('node_id', 'destination', 'receiver') AND EXISTS (
+            SELECT FROM pg_depend WHERE classid = used.classid AND objid = used.objid AND refobjid = TG_RELID
+        ))
+    )), jsonb_build_object()
+                            );
                         END IF;
                         FOREACH address IN ARRAY ARRAY[OLD.node_id, OLD.node_name]::text[] LOOP
+                            CONTINUE WHEN address <> OLD.node_id AND coalesce(tenant_values, message_values) IS NULL
+                                AND row_security_active(TG_RELID);
                             CONTINUE WHEN (SELECT true FROM %1$s.nodes AS d WHERE node_id = ANY(ARRAY[address]) AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) ORDER BY node_id LIMIT 1) IS NOT NULL OR (SELECT true FROM %1$s.nodes AS d WHERE node_name = ANY(ARRAY[address]) AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) ORDER BY node_name LIMIT 1) IS NOT NULL;
                             IF target.relname = 'mesh_node_state' THEN
                                 DELETE FROM %1$s.mesh_node_state AS d WHERE node_id = address AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values);
@@ -62,14 +79,18 @@ DECLARE drawn bigint; BEGIN
                                 CONTINUE WHEN NOT EXISTS (
         SELECT own.* FROM unnest(ARRAY['queued', 'leased', 'waiting', 'dead']) AS stored, LATERAL (
             SELECT message_id, key FROM %1$s.mesh_deliveries AS d
-            WHERE state COLLATE "C" = stored AND state COLLATE "C" > '' AND receiver BETWEEN address AND address AND receiver = CAST(address AS text) COLLATE "POSIX" AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) ORDER BY receiver, seq OFFSET 0
+            WHERE state COLLATE "C" = stored AND state COLLATE "C" > '' AND receiver BETWEEN address AND address AND receiver = CAST(address AS text) COLLATE "POSIX" AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) AND (message_values IS NULL OR (
+                SELECT to_jsonb(m.*) @> message_values FROM %1$s.mesh_messages AS m WHERE m.id = d.message_id
+            )) ORDER BY receiver, seq OFFSET 0
         ) AS own
     );
                                 lanes := ARRAY(
                                     SELECT key FROM (
         SELECT own.* FROM unnest(ARRAY['queued', 'leased', 'waiting', 'dead']) AS stored, LATERAL (
             SELECT message_id, key FROM %1$s.mesh_deliveries AS d
-            WHERE state COLLATE "C" = stored AND state COLLATE "C" > '' AND receiver BETWEEN address AND address AND receiver = CAST(address AS text) COLLATE "POSIX" AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) ORDER BY receiver, seq OFFSET 0
+            WHERE state COLLATE "C" = stored AND state COLLATE "C" > '' AND receiver BETWEEN address AND address AND receiver = CAST(address AS text) COLLATE "POSIX" AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) AND (message_values IS NULL OR (
+                SELECT to_jsonb(m.*) @> message_values FROM %1$s.mesh_messages AS m WHERE m.id = d.message_id
+            )) ORDER BY receiver, seq OFFSET 0
         ) AS own
     ) AS keyed WHERE key IS NOT NULL
                                     GROUP BY key ORDER BY key COLLATE "C"
@@ -81,7 +102,9 @@ DECLARE drawn bigint; BEGIN
                                     SELECT * FROM (
         SELECT own.* FROM unnest(ARRAY['queued', 'leased', 'waiting', 'dead']) AS stored, LATERAL (
             SELECT message_id, key FROM %1$s.mesh_deliveries AS d
-            WHERE state COLLATE "C" = stored AND state COLLATE "C" > '' AND receiver BETWEEN address AND address AND receiver = CAST(address AS text) COLLATE "POSIX" AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) ORDER BY receiver, seq OFFSET 0
+            WHERE state COLLATE "C" = stored AND state COLLATE "C" > '' AND receiver BETWEEN address AND address AND receiver = CAST(address AS text) COLLATE "POSIX" AND (tenant_values IS NULL OR to_jsonb(d.*) @> tenant_values) AND (message_values IS NULL OR (
+                SELECT to_jsonb(m.*) @> message_values FROM %1$s.mesh_messages AS m WHERE m.id = d.message_id
+            )) ORDER BY receiver, seq OFFSET 0
         ) AS own
     ) AS listed
                                     ORDER BY message_id COLLATE "C"

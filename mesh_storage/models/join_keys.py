@@ -62,7 +62,7 @@ def find_replaced_hash(entity: object, row: Mapping[str, Any]) -> dict[str, Any]
         return {}
     if not is_row_current:
         return {_HASH: hashed}
-    if values.get("version") is not None and row[_HASH] is not None:
+    if values.get("version") not in (None, row["version"]) and row[_HASH] is not None:
         return {}  # An earlier read must not undo `set_join_key`.
     raise ConflictError(
         f"{entity!r} has another join key than its row, which has changed more recently; read it again, or replace "

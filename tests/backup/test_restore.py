@@ -16,7 +16,8 @@ import pytest
 from mesh_storage import ConflictError, MeshStorage, Message, Settings, StorageTimeoutError, backup
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import Progress, archive, verifying
-from tests.backup.helpers import Saved, contents, definition, run
+from mesh_storage.schema import deploy
+from tests.backup.helpers import Saved, contents, definition, downgrade, run
 
 
 def test_restore_replaces_existing_rows_only_with_overwrite(storage: MeshStorage, server: Server, saved: Saved) -> None:
@@ -188,3 +189,19 @@ def test_backup_verify_and_restore_can_outlast_configured_timeouts(
         limited.restore(tmp_path / "backup", overwrite=True, progress=pause)
     assert paused == ["dump", "load"]
     assert contents(server) == before
+
+
+def test_retry_of_a_send_is_accepted_after_restoring_a_backup_without_its_receivers(storage, server, bare, tmp_path):
+    def send(opened):
+        opened.messages.send(Message(id="fan-out", from_node="a", to_node="fleet", content=b""), receivers=["x", "y"])
+
+    send(storage)
+    storage.messages.ack(storage.messages.claim("x"))
+    storage.messages.ack(storage.messages.claim("y"))
+    downgrade(server, "0040")
+    backup.backup(server, tmp_path / "older")
+    deploy.upgrade_server(bare)
+    backup.restore(bare, tmp_path / "older")
+    with MeshStorage(Settings(), bare) as restored:
+        send(restored)
+        assert restored.messages.claim("x") == []

@@ -103,8 +103,18 @@ UNUSED_KEYS = Statement(
 DELETE_ENTRIES = (_delete("mesh_node_state", "node_id"), _delete("mesh_routing_table", "destination"))
 
 
+def _has_tenants(table: str) -> str:
+    """Return the condition that the policies of a table use one of its columns."""
+    return f"""EXISTS (
+        SELECT FROM pg_depend JOIN pg_class ON oid = refobjid WHERE refclassid = 'pg_class'::regclass
+        AND refobjid = '{table}'::regclass AND classid = 'pg_policy'::regclass AND refobjsubid > 0 AND relrowsecurity
+    )"""
+
+
 def _check_access(table: str, *further_tables: str) -> str:
-    is_shared = f"row_security_active('nodes') AND NOT row_security_active('{table}')"
+    is_filtered = f"row_security_active('{table}') AND {_has_tenants(table)}"
+    is_owned = _has_tenants(table) + (f" OR {_has_tenants('mesh_messages')}" if further_tables else "")
+    is_shared = f"{_has_tenants('nodes')} AND NOT ({is_filtered}) AND (row_security_active('nodes') OR {is_owned})"
     may_delete = _has_privileges([table, *further_tables], "SELECT", "UPDATE", "DELETE")
     has_trigger = "SELECT indnkeyatts = 1 FROM pg_index WHERE indrelid = 'mesh_messages'::regclass AND indisprimary"
     return f"{may_delete} AND NOT ({is_shared} AND ({has_trigger}))"
@@ -116,6 +126,6 @@ MAY_REMOVE = Statement(
         {_check_access("mesh_deliveries", "mesh_delivery_lanes")}
     """
 )
-"""Selects whether the role removes states, routing entries and deliveries itself. A tenant leaves a table without a
-policy to the trigger, because it cannot see whether another tenant's node has the same name. In a distributed
-database, the trigger removes nothing."""
+"""Selects whether the role removes states, routing entries and deliveries itself. A table whose rows no policy
+hides from the role is left to the trigger, because the role cannot tell another tenant's data under the same name. In a
+distributed database, the trigger removes nothing."""

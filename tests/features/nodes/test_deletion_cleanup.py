@@ -143,6 +143,27 @@ def test_tenant_removes_only_its_own_data(raw, mesh_storage_url, service, has_na
         assert blue.routing_table.count() == has_namesake  # This table has no policy.
 
 
+@pytest.mark.one_server
+@pytest.mark.parametrize("by_administrator", [False, True])
+@pytest.mark.parametrize("queue_policy", [f"tenant = {TENANT}", "true"])
+def test_deletion_keeps_another_tenants_queue(raw, mesh_storage_url, service, queue_policy, by_administrator):
+    own = f"tenant = {TENANT}"
+    for table, policy in {"mesh": own, "nodes": own, "mesh_messages": own, "mesh_deliveries": queue_policy}.items():
+        raw.execute(f"""
+            ALTER TABLE {table} ADD tenant text NOT NULL DEFAULT {TENANT}, ENABLE ROW LEVEL SECURITY;
+            CREATE POLICY own ON {table} USING ({policy})
+        """)
+    url = make_url(service.url(mesh_storage_url))
+    red_url, blue_url = (url.update_query_dict({"options": f"-capp.tenant={name}"}) for name in ("red", "blue"))
+    with MeshStorage.open(red_url) as red, MeshStorage.open(blue_url) as blue:
+        node = add_node(red)
+        for name, tenant in (("red", red), ("blue", blue)):
+            tenant.messages.send(message(name, "gw"))
+    with MeshStorage.open(mesh_storage_url if by_administrator else red_url) as storage:
+        storage.meshes.delete(node.mesh_id)
+    assert raw.execute("SELECT message_id FROM mesh_deliveries").fetchall() == [("m-blue",)]
+
+
 @pytest.mark.heavy
 @pytest.mark.one_server
 @pytest.mark.parametrize("by_session", [False, True])
