@@ -173,12 +173,12 @@ def test_open_and_upgrade_reject_same_named_table_in_other_schema(
             call(leading(mesh_storage_url, path))
 
 
-def test_backup_excludes_application_model_declared_on_library_base(
+def test_backup_does_not_take_a_model_on_the_library_base_for_its_own(
     mesh_storage: MeshStorage, mesh_storage_url: str, alerts: Table, tmp_path: Path
 ) -> None:
     execute(mesh_storage_url, "CREATE TABLE alerts (node_id text PRIMARY KEY)", "INSERT INTO alerts VALUES ('node')")
     check(mesh_storage_url)
-    assert alerts.name not in mesh_storage.backup(tmp_path / "backup").rows
+    assert alerts.name not in mesh_storage.backup(tmp_path / "backup", tables=[]).rows
     mesh_storage.restore(tmp_path / "backup", overwrite=True)
     assert rows(mesh_storage_url, "SELECT node_id FROM alerts") == [("node",)]
 

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import SecretStr
 
-from mesh_storage import ConfigurationError, Settings
+from mesh_storage import ConfigurationError, MeshStorage, Settings
 from mesh_storage._postgres.connect.conninfo import connect_arguments
 
 NOT_OURS = {  # Kubernetes sets such variables for every service, whatever the service's name.
@@ -74,9 +74,9 @@ def test_url_never_overrides_a_setting_with_higher_precedence(monkeypatch, sourc
         return Settings(**{name: value}) if source == "argument" else Settings().model_copy(update={name: value})
 
     Path(".env").write_text("MESH_STORAGE_URL=postgresql://mesh:hush@db:5433/prod\n")
-    assert create(same).url is not None
+    MeshStorage.open(settings=create(same), lazy=True).close()
     with pytest.raises(ConfigurationError, match=f"'{name}': it would be ignored") as error:
-        create(other)
+        MeshStorage.open(settings=create(other), lazy=True)
     assert "hush" not in str(error.value)
     assert Settings(url=None, host="test").url is None
 
