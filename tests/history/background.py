@@ -32,7 +32,8 @@ _MESSAGE, _HEAD, _NEXT, _NODE, _KEY = (f"'{kind}-' || padded" for kind in ("msg"
 _ENTRY_KEY = "CASE WHEN chosen THEN 'key-' || first || '/' ELSE 'key-' END || padded"
 _TOMORROW = "now() + interval '1 day'"
 _INSERTS = (
-    f"INSERT INTO mesh (mesh_id, mesh_name, allow_join) SELECT {sql_id('mesh')}, 'mesh-' || padded, true FROM numbers",
+    f"""INSERT INTO mesh (mesh_id, mesh_name, allow_join, mesh_join_key_hash)
+        SELECT {sql_id("mesh")}, 'mesh-' || padded, true, 'scrypt$2$1$1$00$00' FROM numbers""",
     # Mesh 1 has most nodes. The chosen nodes have their own mesh, status, region and label.
     f"""INSERT INTO nodes (node_id, node_name, ip_address, status, region_id, mesh_id, mesh_labels, created)
         SELECT {sql_id("node")}, {_NODE}, '10.0.0.1', CASE WHEN chosen THEN 'STATUS_RARE' ELSE 'STATUS_ACTIVE' END,

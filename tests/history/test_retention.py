@@ -49,7 +49,7 @@ def test_statements_are_bounded_among_held_messages_and_broadcasts(storage, raw,
         broadcast(storage, f"wave-{number}", 6 * STEP + number, timestamp=230 * number)
     raw.execute("VACUUM (INDEX_CLEANUP on) mesh_deliveries")
     calls = {
-        "maintain": lambda: storage.maintain(messages_older_than=60).messages,
+        "maintain": lambda: storage.maintain(messages_older_than=60, results_older_than=0).messages,
         "purge": lambda: storage.messages.purge(at_second(2000)),
     }
     removed, reads, deletions = measure_statements(calls[method])
