@@ -53,7 +53,8 @@ def find_replaced_hash(entity: object, row: Mapping[str, Any]) -> dict[str, Any]
     values = vars(entity)
     hashed = _find_hash(entity)
     is_assigned = _HASH in originals_of(instance_state(entity)) and values.get(_HASH) != WITHHELD
-    if is_assigned or hashed in (None, row[_HASH]):
+    # A constructed mesh has a hidden hash only if a `put` that was rolled back has copied it from the row.
+    if is_assigned or hashed in (None, row[_HASH]) or not _was_read(entity):
         return {}
     is_row_current = _is_at_least_as_new(row, values)
     if hashed == WITHHELD:
