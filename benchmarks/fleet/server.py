@@ -145,8 +145,10 @@ def _unload_citus(cluster: LocalCluster) -> None:
 @contextmanager
 def start_server() -> Generator[BundledServer]:
     """Start a server, and remove its data afterwards."""
-    with tempfile.TemporaryDirectory(prefix="fleet-") as name, closing(BundledServer(Path(name, "db"))) as server:
-        yield server
+    with tempfile.TemporaryDirectory(prefix="fleet-") as name:
+        Path(name).chmod(0o711)  # Under root, the socket would otherwise be elsewhere, and move at each restart.
+        with closing(BundledServer(Path(name, "db"))) as server:
+            yield server
 
 
 @contextmanager

@@ -111,6 +111,7 @@ def durable_database(parameters: Iterable[str] = ()) -> Generator[Database]:
     `parameters` are server settings in the form `NAME=VALUE`.
     """
     with tempfile.TemporaryDirectory(prefix="mesh_storage-benchmark-") as name:
+        Path(name).chmod(0o711)  # Under root, the server runs as another account.
         path = Path(name) / "postgresql"
         EmbeddedServer.open(path).close()
         with (path / "data" / "postgresql.auto.conf").open("a") as configuration:
