@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -327,19 +326,13 @@ OTHERS = """
 
 
 @pytest.mark.heavy
-def test_backup_and_restore_support_special_characters_in_object_names(
-    owned: str, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_backup_and_restore_support_special_characters_in_object_names(owned: str, url: str, tmp_path: Path) -> None:
     schema.upgrade(owned, "0009")
     execute_with(owned, [ANY, f"key {ANY}", f"index {ANY}"], OTHERS)
     schema.upgrade(owned)
     use(owned)
     backup.backup(server(owned), tmp_path / "backup", verify=CAN_VERIFY)
-    backup.restore(server(owned), tmp_path / "backup", overwrite=True)
-    caplog.clear()
-    with caplog.at_level(logging.WARNING, "mesh_storage"):
-        backup.restore(server(url), tmp_path / "backup")
-    left_out, skipped = (vars(record) for record in caplog.records)
-    assert skipped["foreign_keys"] == [f"key {ANY}"]
-    (trigger,) = left_out["left_out"]
-    assert trigger.startswith(f"TRIGGER public mesh_messages {ANY} ")
+    backup.restore(server(owned), tmp_path / "backup", overwrite_all=True)
+    backup.restore(server(url), tmp_path / "backup")
+    names = rows(url, "SELECT conname::text FROM pg_constraint UNION SELECT tgname FROM pg_trigger")
+    assert {(ANY,), (f"key {ANY}",)} <= {*names}
