@@ -329,7 +329,8 @@ def test_upgrade_and_open_reject_ambiguous_library_revisions(url: str, table: st
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("theirs", [(), ("a1b2c3",)], ids=["alone", "shared"])
-def test_concurrent_upgrades_migrate_old_version_table_safely(url: str, theirs: tuple[str, ...]) -> None:
+def test_concurrent_upgrades_migrate_old_version_table_safely(url: str, theirs: tuple[str, ...], monkeypatch) -> None:
+    monkeypatch.setenv("MESH_STORAGE_URL", url)
     schema.upgrade(url, "0004")
     to_former(url, *theirs)
     with ThreadPoolExecutor(4) as threads:
@@ -384,6 +385,6 @@ def test_backup_and_restore_leave_application_alembic_revision_untouched(
     with pytest.raises(ConflictError, match="mesh-storage upgrade"):
         backup.restore(ours, tmp_path / "before", overwrite=True)
     schema.upgrade(url)
-    assert {*backup.backup(ours, tmp_path / "after").rows} == {*table_names.SINCE, table_names.VERSION_TABLE}
+    assert backup.backup(ours, tmp_path / "after").own.revisions == {"alembic_version": ["x"]}
     backup.restore(ours, tmp_path / "after", overwrite=True)
     assert rows(url, THEIRS) == [("x",)]
