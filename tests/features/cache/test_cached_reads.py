@@ -44,6 +44,11 @@ LOOK = "mesh_changes"
 JSON = [1, 1.0, -0.5, 10**40, 1e308, 5e-324, True, None, "é\U0001f600\u2028", {"": [], "a": {"b": [{}]}}, [[]]]
 
 
+def show(value: object) -> str:
+    """Return the `repr` with one name for UTC, which the server of Debian calls Etc/UTC."""
+    return repr(value).replace("zoneinfo.ZoneInfo(key='Etc/UTC')", "datetime.timezone.utc")
+
+
 @pytest.fixture
 def cached(storage: MeshStorage, redis_url: str) -> Cached:
     return storage.cached(redis_url, poll=POLL)
@@ -69,7 +74,7 @@ def typed(value: Any) -> Any:
         return [typed(member) for member in value]
     if hasattr(value, "__table__"):
         return type(value), {key: typed(member) for key, member in columns_of(value).items()}
-    return type(value), repr(value)
+    return type(value), show(value)
 
 
 def outcome(read: Callable[[], Any]) -> Any:
