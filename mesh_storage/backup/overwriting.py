@@ -76,7 +76,7 @@ def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_
     unnamed = find_with_partitions(
         existing.connection, [name for key, name in manifest.own_tables.items() if key not in named]
     )
-    unnamed |= newer_tables.existing(existing.connection, manifest)  # Only a prefix suggests that these are ours.
+    unnamed |= newer_tables.existing(existing.connection, manifest)  # These may be the application's tables.
     if protected := sorted(".".join(name) for name in filled if name in unnamed):
         raise ConflictError(
             f"the restore would replace the rows of the application's tables {', '.join(protected)}; {UNCHANGED}. To "

@@ -24,7 +24,7 @@ from mesh_storage.schema.table_lookup import PREFIX, Location
 logger = logging.getLogger("mesh_storage")
 
 _WITHOUT_ROWS = (*table_names.LOG_TABLES, table_names.COMMITS, table_names.REVISION_TABLE, *SEQUENCES)
-"""The library's relations whose contents a restore starts anew."""
+"""The library's relations whose contents a restore resets."""
 _NEVER_SHARED = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 _MARKER = "mesh_consensus_log"
 """A table that every deployment has, whatever its revision."""

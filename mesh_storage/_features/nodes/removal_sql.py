@@ -5,7 +5,7 @@ deletion therefore first locks the rows of its cascade, parents before children,
 takes its own statement, whose snapshot includes the rows that were added while the previous one waited.
 
 The trigger function `nodes_log` removes the runtime data of a deleted node for every writer. The repositories then
-remove what a trigger must leave: leased and expired deliveries, rows on Citus workers or under unusual policies, and
+remove the remaining rows: leased and expired deliveries, rows on Citus workers or under unusual policies, and
 the data under a name whose last nodes are deleted concurrently.
 """
 
