@@ -111,7 +111,7 @@ def test_async_storage_rejects_use_from_different_event_loop(mesh_storage_url: s
     [
         ("SET ROLE pg_monitor", "SELECT current_user = session_user"),
         ("SET statement_timeout = 20000", "SELECT current_setting('statement_timeout') = '30s'"),
-        ("SET TIME ZONE 'Asia/Tokyo'", "SELECT current_setting('timezone') <> 'Asia/Tokyo'"),
+        ("SET TIME ZONE 'Asia/Tokyo'", "SELECT current_setting('timezone') IN ('UTC', 'Etc/UTC')"),
         ("LISTEN something", "SELECT count(*) = 0 FROM pg_listening_channels()"),
         (
             "SELECT pg_advisory_lock(7)",
