@@ -340,6 +340,8 @@ def coordination(storage: MeshStorage) -> None:
     with storage.lease("cleaner", b"gw-2", ttl=10, wait=0) as lease:
         assert lease.held
         print(lease.token)
+        print(lease.wait_lost(timeout=0.01))  # False, because the lease is still held.
+    storage.lead("planner", b"gw-2", lambda lease: lease.wait_lost(), ttl=10, stop=stop)
     for batch in storage.watch("nodes", "routes"):
         print(batch.changes)  # The first batch contains all existing rows.
         break

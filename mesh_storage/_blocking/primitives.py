@@ -159,6 +159,13 @@ def run_gracefully(work: Callable[[], T], _ending: Callable[[], None]) -> T:
     return work()
 
 
+def run_cancellable(
+    work: Callable[[], T], _reasons: Sequence[Callable[[], bool]], _interval: float, _ending: Callable[[], None]
+) -> T | None:
+    """Call `work` directly, because a thread cannot be cancelled. The async API cancels it for each of the reasons."""
+    return work()
+
+
 class Wakeup:
     """A one-shot signal between threads. It uses a plain lock, so that a signal handler can safely send it."""
 

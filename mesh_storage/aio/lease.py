@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from collections.abc import Callable
 from typing import Self
 from weakref import WeakMethod
 
@@ -31,6 +33,12 @@ _POLL_S = 0.25
 """Maximum seconds between acquisition attempts, so that a released lease is noticed quickly."""
 _MAX_ATTEMPT_S = 5.0
 _MIN_ATTEMPT_S = 1.0
+LOSS_CHECK_S = 0.05
+"""Seconds between checks for a loss or a stop request. Neither an expiry nor a `stop` event can wake a waiter."""
+
+
+class CampaignStoppedError(Exception):
+    """Tells `lead` that it was stopped while it waited for the lease."""
 
 
 class AsyncLease:
@@ -40,7 +48,15 @@ class AsyncLease:
     """
 
     def __init__(
-        self, storage: object, pool: AsyncPool, name: str, holder: bytes, *, ttl: Duration, wait: Duration | None
+        self,
+        storage: object,
+        pool: AsyncPool,
+        name: str,
+        holder: bytes,
+        *,
+        ttl: Duration,
+        wait: Duration | None,
+        is_stopping: Callable[[], bool] | None = None,
     ) -> None:
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
@@ -48,15 +64,21 @@ class AsyncLease:
         self._holder = validation.content("holder", holder)
         self._ttl = check_duration("ttl", ttl, CENTURY_S, shortest=_MIN_TTL_S)
         self._wait = None if wait is None else check_seconds("wait", wait, YEAR_S, shortest=0)
+        self._is_stopping = is_stopping
         self._term: LeaseTerm | None = None
+        self._reported_loss: LeaseTerm | None = None
         self._renewal: AsyncPeriodicTask | None = None
         self._in_doubt: StateEntry | None = None
         """The entry of the last failed acquisition, whose commit may have succeeded."""
 
     @property
     def held(self) -> bool:
-        """Whether the lease is definitely held. False as soon as it may have been lost, and in a forked child."""
-        return self._term is not None and self._term.left > 0
+        """Whether the lease is definitely held. False as soon as it may have been lost, and in a forked child.
+
+        It also turns false when `lead` is stopped, so that `work` returns.
+        """
+        term = self._term
+        return term is not None and term.left > 0 and not term.is_stopping
 
     @property
     def token(self) -> int:
@@ -67,9 +89,34 @@ class AsyncLease:
         Raises:
             MeshStorageError: The lease was never acquired.
         """
+        return self.term.token
+
+    @property
+    def term(self) -> LeaseTerm:
+        """The state of the latest acquisition, for the library's loops."""
         if self._term is None:
             raise MeshStorageError("this lease was not acquired yet: use it in a `with` block")
-        return self._term.token
+        return self._term
+
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until the lease is lost or released, and return True. Return False if the timeout ends first.
+
+        The wait sends no query. It also returns True when the storage is closed or `lead` is stopped.
+
+        Args:
+            timeout: How long to wait, at most one year. None waits indefinitely.
+
+        Raises:
+            InvalidInputError: `timeout` is invalid.
+            MeshStorageError: The lease was never acquired.
+        """
+        end = math.inf if timeout is None else now() + check_seconds("timeout", timeout, YEAR_S, shortest=0)
+        term = self.term
+        while term.left and not term.is_stopping and not self._pool.closed:
+            if (left := end - now()) <= 0:
+                return False
+            await asyncio.sleep(min(LOSS_CHECK_S, term.left, left))
+        return True
 
     def fence(self, storage: object) -> Fence:
         """Return a fence that allows a unit of work to commit only while this lease is held."""
@@ -88,6 +135,7 @@ class AsyncLease:
         except BaseException:
             await self.__aexit__(None, None, None)  # The lease may have been acquired just before the interruption.
             raise
+        self.term.enter_block()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -95,16 +143,19 @@ class AsyncLease:
         term = self._term
         renewal = self._renewal
         self._renewal = None
-        # In a forked child, the lease belongs to the parent process.
-        if term is None or renewal is None or term.process.is_inherited:
+        if term is None or renewal is None:
             return
-        await uninterrupted(self, self._leave, term, renewal)
+        term.leave_block()
+        if not term.process.is_inherited:  # In a forked child, the lease belongs to the parent process.
+            await uninterrupted(self, self._leave, term, renewal)
 
     async def _wait_and_acquire(self) -> None:
         end = None if self._wait is None else now() + self._wait
         waiter = AsyncWaiter(self._pool, _POLL_S)
         last_error: MeshStorageError | None = None
         while True:
+            if self._is_stopping is not None and self._is_stopping():
+                raise CampaignStoppedError
             try:
                 if await waiter.should_query():
                     present = await self._attempt(end)
@@ -187,14 +238,14 @@ class AsyncLease:
                 token = entry.version
                 self._in_doubt = entry
             assert token is not None, "the entry was stored"
-            self._hold(LeaseTerm(token, self._ttl.total_seconds(), requested_at))
+            self._hold(LeaseTerm(self._name, token, self._ttl.total_seconds(), requested_at, self._is_stopping))
             self._in_doubt = None
         except BaseException:
             # The commit may or may not have succeeded, so try to release the lease. This cannot release another
             # holder's lease, because every holder has a different fencing token.
             if token is not None and self._renewal is None:
                 if self._term is not None:
-                    self._term.end()
+                    self._term.release()
                 await uninterrupted(self, self._release, token)
             raise
 
@@ -214,20 +265,18 @@ class AsyncLease:
         if term.over:
             return None
         if not (left := term.left):
-            term.end()
-            self._lost(term, "expired")
+            self._lose(term, "expired")
             return None
         try:
             async with self._unit_of_work(min(left, self._request_timeout), autocommit=True) as uow:
                 requested_at = now()
                 await uow.state.touch(self._name, if_version=term.token, ttl=self._ttl)
         except ConflictError:
-            term.end()
-            self._lost(term, "taken")
+            self._lose(term, "taken")
             return None
         except ClosedError:
             # The storage is closed, so the lease cannot be released. Other processes must wait until the lease expires.
-            self._lost(term, "closed")
+            self._report_loss(term, "closed")
             return None
         except MeshStorageError as error:
             logger.debug("renewal failed", exc_info=error)
@@ -236,13 +285,14 @@ class AsyncLease:
         return self._pause(term)
 
     async def _leave(self, term: LeaseTerm, renewal: AsyncPeriodicTask) -> None:
-        was_lost = term.over
-        term.end()
+        if not term.over and not term.left:  # The holder may notice an expiry before the renewal does.
+            self._lose(term, "expired")
+        term.release()
         try:
             await renewal.stop()
         finally:
-            if not await self._release(term.token) and not was_lost:
-                self._lost(term, "taken")
+            if not await self._release(term.token):
+                self._lose(term, "taken")
 
     async def _release(self, token: int) -> bool:
         """Delete the lease entry with this version. Return False if no such entry exists."""
@@ -260,7 +310,14 @@ class AsyncLease:
             logger.info("lease released", extra={"event": "lease", "lease": self._name, "token": token})
         return True
 
-    def _lost(self, term: LeaseTerm, reason: str) -> None:
+    def _lose(self, term: LeaseTerm, reason: str) -> None:
+        term.lose()
+        self._report_loss(term, reason)
+
+    def _report_loss(self, term: LeaseTerm, reason: str) -> None:
+        if self._reported_loss is term:
+            return
+        self._reported_loss = term
         logger.warning(
             "lease lost", extra={"event": "lease", "lease": self._name, "token": term.token, "reason": reason}
         )

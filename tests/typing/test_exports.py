@@ -14,7 +14,7 @@ import mesh_storage
 from mesh_storage import aio
 
 EXPORTED = {name: getattr(package, name) for package in (mesh_storage, aio) for name in package.__all__}
-INTERNAL_MEMBERS = {"fence", "maintenance"}
+INTERNAL_MEMBERS = {"fence", "maintenance", "term"}
 
 
 def library_types() -> Iterator[str]:

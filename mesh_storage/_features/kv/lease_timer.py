@@ -1,24 +1,35 @@
-"""Track the remaining time of a lease using only the local process's clock."""
+"""Track the remaining time of a lease using only the local process's clock, and which leases enclose the caller."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextvars import ContextVar
+
 from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import Process
+from mesh_storage.errors import ConflictError
 
 
 class LeaseTerm:
-    """The client-side timer of a lease.
+    """The client-side state of one acquisition of a lease. No method performs I/O, and any thread may read it.
 
     The timer starts before the request is sent, so it always runs out before the lease expires on the server.
     """
 
-    def __init__(self, token: int, seconds: float, asked: float) -> None:
+    def __init__(
+        self, name: str, token: int, seconds: float, asked: float, is_stopping: Callable[[], bool] | None = None
+    ) -> None:
         self.process = Process.current
         self.token = token
+        self._name = name
         self._seconds = seconds
         self._end = asked + seconds
+        self._is_stopping = is_stopping
+        self._is_released = False
         self.over = False
         """Whether the lease was released or taken over by another holder."""
+        self.is_in_block = False
+        """Whether the lease's `with` block is running."""
 
     @property
     def left(self) -> float:
@@ -27,10 +38,56 @@ class LeaseTerm:
             return 0.0
         return max(0.0, self._end - now())
 
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease has expired or was taken. False after a normal release, and in a forked child."""
+        return not self.left and not self._is_released and not self.process.is_inherited
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `lead` wants its `work` to return. A watch inside `work` then ends, as at its own `stop`.
+
+        The lease is still renewed until `work` has returned, so that the next leader does not overlap with it.
+        """
+        return self._is_stopping is not None and not self.process.is_inherited and self._is_stopping()
+
+    def raise_if_lost(self) -> None:
+        if self.is_lost:
+            raise ConflictError(f"the lease {self._name!r} was lost; leave its block, and acquire it again")
+
     def renew(self, asked: float) -> None:
         """Restart the timer from `asked`, the time of the renewal request. An expired lease stays expired."""
         if self.left:
             self._end = asked + self._seconds
 
-    def end(self) -> None:
+    def lose(self) -> None:
+        self._is_released = False
         self.over = True
+
+    def release(self) -> None:
+        """End the term. A lease that has already expired still counts as lost."""
+        self._is_released = self.left > 0
+        self.over = True
+
+    def enter_block(self) -> None:
+        self.is_in_block = True
+        HELD_LEASES.set((*get_held_leases(), self))
+
+    def leave_block(self) -> None:
+        self.is_in_block = False
+        HELD_LEASES.set(get_held_leases())  # `reset` would fail if another context has entered the block.
+
+
+HELD_LEASES = ContextVar[tuple[LeaseTerm, ...]]("mesh_storage.held_leases", default=())
+"""The leases whose blocks were entered in this context. Read it with `get_held_leases`.
+
+It contains terms, because a reference to an abandoned lease would keep that lease renewed forever.
+"""
+
+
+def get_held_leases() -> tuple[LeaseTerm, ...]:
+    """Return the leases whose blocks, or whose `work`, enclose the caller.
+
+    The variable may also list blocks that have ended, if a task has copied it or another context has left the block.
+    """
+    return tuple(term for term in HELD_LEASES.get() if term.is_in_block)

@@ -157,6 +157,38 @@ async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Cal
     return task.result()
 
 
+async def run_cancellable(
+    work: Callable[[], Coroutine[Any, Any, T]],
+    reasons: Sequence[Callable[[], bool]],
+    interval: float,
+    ending: Callable[[], None],
+) -> T | None:
+    """Await `work` until it has ended, and cancel it once for each of the `reasons` that comes true.
+
+    The reasons are checked every `interval` seconds, and the result is None if one of them has cancelled `work`. If the
+    caller is cancelled, this calls `ending` and cancels `work`, but still waits for it.
+    """
+    task = _in_background(work())
+    remaining = list(reasons)
+    cancellation: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait([task], timeout=interval)
+        except asyncio.CancelledError as error:
+            cancellation = error
+            ending()
+            task.cancel()
+            remaining = []  # `ending` makes a reason true, which must not interrupt the cleanup of `work`.
+        if met := [reason for reason in remaining if reason()]:
+            remaining = [reason for reason in remaining if reason not in met]
+            task.cancel()
+    if cancellation is not None and (task.cancelled() or task.exception() is None):
+        raise cancellation
+    if task.cancelled() and len(remaining) < len(reasons):
+        return None
+    return task.result()
+
+
 async def run_to_end(work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
     """Run a coroutine to completion in the background, even if this task is cancelled."""
     return await shielded_result(_in_background(work(*args)))
