@@ -30,6 +30,8 @@ class BatchStatement(NamedTuple):
     """Returns any further statements for the same transaction, given the statement's rows."""
     delivery_numbers: int = 0
     """How many values of the coordinator's delivery sequence a worker needs as its parameter `numbers`."""
+    list_unblocked: Callable[[list[Row]], Iterable[str]] = lambda _: ()
+    """Returns the receivers whose next deliveries `follow_up` may unblock, given the statement's rows."""
 
     def on_worker(self, call: Statement, names: str) -> BatchStatement:
         """Return the batch as a call of a worker function. The parameter `names` holds the receivers or the nodes."""
@@ -64,7 +66,7 @@ class Operation(Protocol):
         ...
 
     def list_receivers(self, items: list[Any]) -> list[str]:  # noqa: ARG002
-        """Return the receivers for which these successful calls have made a delivery due."""
+        """Return the receivers for which these calls make a delivery due."""
         return []
 
     def find_shard(self, item: Any, shard_map: ShardMap) -> Shard | None:  # noqa: ARG002

@@ -84,6 +84,11 @@ def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
     return callback
 
 
+def outside_event_loop(wait: Callable[[], None]) -> None:
+    """Call `wait`. The async API skips it."""
+    wait()
+
+
 def wait_at_most(started: Future[Any], seconds: float) -> None:
     """Wait up to `seconds` for background work, which keeps running afterward."""
     _wait_for_all([started], seconds)

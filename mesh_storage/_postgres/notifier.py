@@ -1,25 +1,30 @@
-"""The `notify` setting: after a send has committed, tell waiting receivers to look before their next poll.
+"""Receive the notifications of commits, and wake the waiting readers of one storage before their next poll.
 
-A notification is only a hint, so it must never fail or delay a caller. One thread therefore notifies and listens, for
-both APIs, on a connection outside the pool. The sender's own transaction does not notify, because NOTIFY holds a
-server-wide lock until its commit has reached the disk.
+A notification is only a hint, so it must never fail or delay a caller. One thread therefore listens, for both APIs, on
+a connection outside the pool. Writers notify on their own connections (see `channels.py`), unless they have written
+directly to a Citus worker.
+
+The thread runs only while it has work, because a server that forks without Python's hooks cannot survive a thread that
+waits for the GIL. The connection stays open for the next thread.
 """
 
 from __future__ import annotations
 
 import logging
 import math
+import os
 import socket
 import threading
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from typing import Any
-from zlib import crc32
 
 import psycopg
 from psycopg import sql
 
+from mesh_storage._postgres.channels import Channels, build_notification
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util import clock, platforms
@@ -29,29 +34,21 @@ from mesh_storage.errors import MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
 
-_CHANNELS = [f"mesh_storage_{number}" for number in range(256)]
-"""With a single channel, 100 unrelated sends per second cost each idle consumer 4.6% of a core."""
-_NOTIFY = "SELECT count(pg_notify(name, '')) FROM string_to_table(%s, ' ') AS name"
-_PAUSE_PER_SEND_S = 0.01
-_MAX_PAUSE_S = 0.05
+_PAUSE_S = 0.004
+"""The time for which a busy thread collects notifications, because each round takes the GIL from the application."""
 _BURST_S = 0.1
-"""The pauses that an idle sender may skip. A busy one collects its sends, so that they share a statement."""
+"""The pauses that an idle thread may skip."""
 _CHECK_S = 5.0
 """The interval at which the connection is tested, because a failover may leave it silent instead of closing it."""
 _FIRST_RETRY_S = 0.05
 _LONGEST_RETRY_S = 2.0
 _SILENT_FAILURES = 3
 _GIVE_WAY_S = 30.0
-_CLOSE_S = 0.1
-"""How long `close` waits for the last notification to be sent."""
+_JOIN_S = 0.5
+"""How long a caller waits for the thread to end. If the server is slow, the thread finishes alone."""
 
 Wake = Callable[[set[str]], object]
-"""A function that the notifier's thread calls with the channels that may have new deliveries."""
-
-
-def choose_channel(receiver: str) -> str:
-    """Return the receiver's channel. Any role may listen, so a channel reveals only eight bits of a checksum."""
-    return _CHANNELS[crc32(receiver.encode()) % len(_CHANNELS)]
+"""A function that the notifier's thread calls with the channels that were notified."""
 
 
 class _ForkedError(Exception):
@@ -59,7 +56,7 @@ class _ForkedError(Exception):
 
 
 class Notifier:
-    """Sends and receives the notifications of one storage, from its first send or wait until it is closed."""
+    """Receives the notifications of one storage. No method takes a lock, so finalizers may call them."""
 
     def __init__(
         self, get_server: Callable[[], Server | None], connect: Callable[[Server], psycopg.Connection[Any]]
@@ -77,56 +74,71 @@ class Notifier:
         self._start_empty()
 
     def _start_empty(self) -> None:
+        self._pid = os.getpid()
         self._pending: set[str] = set()
-        self._sends = 0
-        self._listeners: dict[Wake, set[str]] = {}
+        self._is_sender = False
+        self._listeners: dict[object, tuple[Wake, set[str]]] = {}
         self._wanted: set[str] = set()
-        self._started = threading.Lock()
+        self._running = threading.Lock()
+        """The holder of this lock owns the connection."""
         self._thread: threading.Thread | None = None
         self._alarm: socket.socket | None = None
-        self._is_alarmed = False
         self._retry_at = -math.inf
         self._connection: psycopg.Connection[Any] | None = None
         self._backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
-    def announce(self, receivers: Iterable[str]) -> None:
-        """Notify receivers whose deliveries have been committed, without waiting."""
-        if channels := {*map(choose_channel, receivers)}:
+    def announce(self, channels: Channels) -> None:
+        """Notify channels in the background, for a commit on a server to which no reader listens."""
+        if not channels <= self._pending:
             self._pending |= channels
-            self._sends += 1
-            if not self._is_alarmed:
-                self._is_alarmed = True
-                self._wake_thread()
+            self._is_sender = True
+            self._wake_thread()
 
-    def listen(self, wake: Wake, channels: set[str]) -> None:
-        """Call `wake` for the notifications on these channels, in addition to those that it already gets."""
-        self._listeners.setdefault(wake, set()).update(channels)
-        if not channels <= self._wanted:
+    def listen(self, owner: object, wake: Wake, channels: Channels) -> None:
+        """Add channels to those of `owner`. A `wake` that several owners share is called once for all of them."""
+        if (server := self._get_server()) is not None and server.local_parameters is not None:
+            return  # A pooler in transaction mode cannot listen.
+        _, own = self._listeners.setdefault(owner, (wake, set()))
+        own |= channels
+        if not channels <= self._wanted or self._alarm is None:
             self._wanted |= channels
             self._wake_thread()
 
-    def forget(self, wake: Wake) -> None:
-        self._listeners.pop(wake, None)
+    def forget(self, owner: object) -> None:
+        if self._listeners.pop(owner, None) is not None and not self._has_work():
+            self._wake_thread()
+
+    def join(self) -> None:
+        """If nobody listens any longer, wait for the thread to end."""
+        thread = self._thread
+        if thread is not None and thread is not threading.current_thread() and not self._has_work():
+            thread.join(_JOIN_S)
 
     def give_way(self) -> None:
         """Disconnect for a while, because the server has refused a connection that a caller needs."""
         self._retry_at = clock.now() + _GIVE_WAY_S
         if self._alarm is not None:
             self._warn("the server allows no more connections; allow one more for each storage")
-            self._wake_thread()
+        self._wake_thread()
 
     def close(self) -> None:
-        """Send the pending notifications and disconnect. If the server is slow, the thread finishes alone."""
+        """Send the pending notifications and disconnect."""
         self._is_closed = True
-        self._wake_thread()
-        if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(_CLOSE_S)
+        if self._pid == os.getpid():  # Otherwise, a fork has bypassed Python's hooks.
+            self._wake_thread()
+            self.join()
+
+    def _has_work(self) -> bool:
+        return not self._is_closed and (self._is_sender or bool(self._listeners))
+
+    def _must_disconnect(self) -> bool:
+        return self._connection is not None and (self._is_closed or clock.now() < self._retry_at)
 
     def _wake_thread(self) -> None:
-        if self._alarm is not None:
-            with suppress(OSError):  # The buffer is full, or the thread has ended.
-                self._alarm.send(b"\0")
-        elif not self._is_closed and self._started.acquire(blocking=False):
+        if (alarm := self._alarm) is not None:
+            with suppress(OSError):  # The buffer is full, or the thread is ending and will check for work again.
+                alarm.send(b"\0")
+        elif self._has_work() and self._running.acquire(blocking=False):
             thread = threading.Thread(target=Context().run, args=(self._run,), name="mesh_storage notify", daemon=True)
             try:
                 thread.start()
@@ -134,6 +146,20 @@ class Notifier:
                 self._warn(error)
             else:
                 self._thread = thread
+        elif self._must_disconnect() and self._running.acquire(blocking=False):
+            self._disconnect()
+            self._finish()
+
+    def _finish(self) -> None:
+        """Give up the connection, and then act on the requests that have arrived in the meantime."""
+        self._alarm = None
+        self._running.release()
+        self._wake_thread()
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
 
     def _run(self) -> None:
         try:
@@ -145,88 +171,93 @@ class Notifier:
             alarm.setblocking(False)
             self._alarm = alarm
             while True:
-                self._try_to_serve(alarms)
-                self._retry_at = max(self._retry_at, clock.now() + self._backoff.next_pause())
-                while not self._is_closed and clock.now() < self._retry_at:
-                    _wait(alarms, self._retry_at)
-                if self._is_closed:
-                    return
+                if clock.now() < self._retry_at:
+                    self._disconnect()
+                    if self._has_work():
+                        _wait(alarms, self._retry_at)
+                elif not self._try_to_serve(alarms):
+                    self._retry_at = max(self._retry_at, clock.now() + self._backoff.next_pause())
+                if not self._has_work():
+                    break
+            self._finish()
 
-    def _try_to_serve(self, alarms: socket.socket) -> None:
+    def _try_to_serve(self, alarms: socket.socket) -> bool:
+        """Serve until no work is left, and return False if the connection should be replaced after a pause."""
         if (server := self._get_server()) is None:  # A lazy storage is still opening.
             self._backoff.reset()
-            return
+            return False
+        if server.local_parameters is not None:
+            self._listeners.clear()  # They were added before the storage had opened.
+            self._wanted.clear()
+        if not self._has_work() and not self._pending:
+            return True
         process = Process.current
         try:
-            connection = self._connection = self._connect(server)
             try:
-                self._serve(connection, alarms, can_listen=server.local_parameters is None)
+                self._connection = self._connection or self._connect(server)
+                return self._serve(self._connection, alarms)
             finally:
                 if process.is_inherited:
                     raise _ForkedError
-                connection.close()
         except (MeshStorageError, psycopg.Error, OSError) as error:
             logger.debug("notifications failed: %s", translate(error))
-            if self._backoff.failures >= _SILENT_FAILURES and not self._is_closed:
+            if self._backoff.failures >= _SILENT_FAILURES and self._has_work():
                 self._warn(translate(error))
+            self._disconnect()
+            return False
 
-    def _serve(self, connection: psycopg.Connection[Any], alarms: socket.socket, *, can_listen: bool) -> None:
-        """Notify and listen until the storage is closed, or the connection should be given up."""
+    def _serve(self, connection: psycopg.Connection[Any], alarms: socket.socket) -> bool:
         heard: set[str] = set()
         role = _read_role(connection)
         check_at = clock.now() + _CHECK_S
-        send_at = -math.inf
+        resume_at = -math.inf
         process = Process.current
         while clock.now() >= self._retry_at and not process.is_inherited:
-            is_last = self._is_closed
-            if is_last or clock.now() >= send_at:
-                send_at = max(send_at, clock.now() - _BURST_S) + self._send(connection)
+            is_last = not self._has_work()
+            self._send(connection)
             if is_last:
-                return
+                if not self._is_closed:  # Unread notifications would fill the server's queue.
+                    connection.execute("UNLISTEN *")
+                return True
             if added := self._wanted - heard:
                 heard |= added
-                self._start_listening(connection, added, can_listen=can_listen)
+                commands = (sql.SQL("LISTEN {}").format(sql.Identifier(name)) for name in added)
+                connection.execute(sql.SQL("; ").join(commands))
+                self._wake_listeners(added)  # Earlier notifications were missed.
             if clock.now() >= check_at:
                 if _read_role(connection) != role:
-                    return
+                    break
                 check_at = clock.now() + _CHECK_S
-                self._has_warned &= not can_listen
+                self._has_warned = False
             self._wake_listeners({notification.channel for notification in connection.notifies(timeout=0)})
             self._backoff.reset()
-            _wait(alarms, send_at if self._is_alarmed else check_at, connection.fileno())
+            resume_at = max(resume_at, clock.now() - _BURST_S) + _PAUSE_S
+            if (pause := resume_at - clock.now()) > 0:
+                time.sleep(pause)
+            if not process.is_inherited:
+                _wait(alarms, check_at, connection.fileno())
+        return False
 
-    def _send(self, connection: psycopg.Connection[Any]) -> float:
-        """Send the pending notifications, and return the pause that they have earned."""
-        self._is_alarmed = False
-        if not (channels := self._pending.copy()):
-            return 0.0
-        self._pending -= channels
-        sends, self._sends = self._sends, 0
-        try:
-            connection.execute(_NOTIFY, [" ".join(channels)])
-        except psycopg.Error:
-            self._pending |= channels  # The next connection tries again.
-            raise
-        return min(_MAX_PAUSE_S, sends * _PAUSE_PER_SEND_S)
-
-    def _start_listening(self, connection: psycopg.Connection[Any], channels: set[str], *, can_listen: bool) -> None:
-        if not can_listen:
-            self._warn("a pooler in transaction mode cannot listen; connect this process directly to the server")
-            return
-        connection.execute(sql.SQL("; ").join(sql.SQL("LISTEN {}").format(sql.Identifier(name)) for name in channels))
-        self._wake_listeners(channels)  # Earlier notifications were missed.
+    def _send(self, connection: psycopg.Connection[Any]) -> None:
+        if channels := frozenset(self._pending):
+            self._pending -= channels
+            try:
+                connection.execute(build_notification(channels), prepare=False)
+            except psycopg.Error:
+                self._pending |= channels  # The next connection tries again.
+                raise
 
     def _wake_listeners(self, channels: set[str]) -> None:
-        for wake, wanted in self._listeners.copy().items():
-            if notified := channels & wanted:
-                with suppress(RuntimeError):  # The listener's event loop is closed.
-                    wake(notified)
+        listeners = self._listeners.copy().values()
+        for wake in {wake for wake, wanted in listeners if not channels.isdisjoint(wanted)}:
+            with suppress(RuntimeError):  # The listener's event loop is closed.
+                wake(channels)
 
     def _warn(self, reason: object) -> None:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "messages wait for the next poll for as long as 'notify' is unavailable: %s",
+                "readers wait for their next poll for as long as 'notify' is unavailable: %s",
                 str(reason),
                 extra={"event": "notify"},
             )

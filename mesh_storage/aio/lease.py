@@ -6,11 +6,13 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
+from contextlib import closing
 from typing import Self
 from weakref import WeakMethod
 
 from mesh_storage._features.kv.lease_timer import LeaseTerm
 from mesh_storage._mapping import validation
+from mesh_storage._postgres.channels import LEASES
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
 from mesh_storage._postgres.transaction.fence import Fence
 from mesh_storage._postgres.transaction.options import TransactionOptions
@@ -20,7 +22,7 @@ from mesh_storage._util.clock import now
 from mesh_storage._util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, uninterrupted
 from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.aio._loops.waiter import AsyncWaiter
+from mesh_storage.aio._loops.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.models import StateEntry
@@ -30,11 +32,9 @@ logger = logging.getLogger("mesh_storage")
 _NAME_LENGTH = 255
 _MIN_TTL_S = 0.1
 _POLL_S = 0.25
-"""Maximum seconds between acquisition attempts, so that a released lease is noticed quickly."""
+"""Maximum seconds between acquisition attempts, for a release that was not announced."""
 _MAX_ATTEMPT_S = 5.0
 _MIN_ATTEMPT_S = 1.0
-LOSS_CHECK_S = 0.05
-"""Seconds between checks for a loss or a stop request. Neither an expiry nor a `stop` event can wake a waiter."""
 
 
 class CampaignStoppedError(Exception):
@@ -115,7 +115,7 @@ class AsyncLease:
         while term.left and not term.is_stopping and not self._pool.closed:
             if (left := end - now()) <= 0:
                 return False
-            await asyncio.sleep(min(LOSS_CHECK_S, term.left, left))
+            await asyncio.sleep(min(STOP_CHECK_S, term.left, left))
         return True
 
     def fence(self, storage: object) -> Fence:
@@ -131,7 +131,8 @@ class AsyncLease:
         if self._renewal is not None:
             raise MeshStorageError("this lease is already acquired; call lease() again for another one")
         try:
-            await self._wait_and_acquire()
+            with closing(AsyncNotifications(self._pool)) as releases:
+                await self._wait_and_acquire(releases)
         except BaseException:
             await self.__aexit__(None, None, None)  # The lease may have been acquired just before the interruption.
             raise
@@ -149,16 +150,19 @@ class AsyncLease:
         if not term.process.is_inherited:  # In a forked child, the lease belongs to the parent process.
             await uninterrupted(self, self._leave, term, renewal)
 
-    async def _wait_and_acquire(self) -> None:
+    async def _wait_and_acquire(self, releases: AsyncNotifications) -> None:
         end = None if self._wait is None else now() + self._wait
         waiter = AsyncWaiter(self._pool, _POLL_S)
         last_error: MeshStorageError | None = None
+        is_notified = False
         while True:
-            if self._is_stopping is not None and self._is_stopping():
+            if self._should_stop():
                 raise CampaignStoppedError
             try:
-                if await waiter.should_query():
-                    present = await self._attempt(end)
+                if is_notified or await waiter.should_query():
+                    releases.event.clear()
+                    async with self._pool.limit_waiters(_MIN_ATTEMPT_S):
+                        present = await self._attempt(end)
                     if present is None:
                         return
                     message = f"lease {self._name!r} is held by another holder; retry, or increase `wait`"
@@ -170,11 +174,17 @@ class AsyncLease:
                 if not is_unavailable_or_timed_out(error):
                     raise
                 last_error = error
+                waiter.mark_valid(None)
             assert last_error is not None, "the first iteration always queries"
             left = _POLL_S if end is None else end - now()
             if left <= 0:
                 raise last_error
-            await asyncio.sleep(min(waiter.next_delay, left))
+            if isinstance(last_error, ConflictError):
+                releases.listen(LEASES)
+            is_notified = await releases.wait(min(waiter.next_delay, left), self._should_stop)
+
+    def _should_stop(self) -> bool:
+        return self._is_stopping is not None and self._is_stopping()
 
     async def _attempt(self, end: float | None) -> StateEntry | None:
         """Acquire the lease and return None, or return the current holder's entry.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import weakref
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any, Self
-from weakref import WeakKeyDictionary, WeakMethod
 
 from mesh_storage._features.changefeed.mirror_view import Expiries, Mirrored, MirroredAggregate, Snapshot
 from mesh_storage._features.changefeed.types import Watchable, name_of
@@ -16,12 +16,15 @@ from mesh_storage._postgres.transaction.outage import track_watch
 from mesh_storage._util import clock
 from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for_event
+from mesh_storage.aio._loops.feed import Reading
 from mesh_storage.aio._loops.watch import AsyncWatch
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.models import ConfigEntry, StateEntry
 
 _MIN_EXPIRY_DELAY_S = 0.05
 """Entries that expire within this time share one poll, and one copy of their table."""
+_LONGEST_WAIT_S = 1.0
+"""The background task refers to the mirror while it waits, which keeps an abandoned mirror from being collected."""
 
 
 class AsyncMirror(Mirrored):
@@ -48,9 +51,9 @@ class AsyncMirror(Mirrored):
         self._pid = os.getpid()
         """The process that follows the changes. A fork hook would not run in uWSGI's workers."""
         self._following: AsyncPeriodicTask | None = None
-        self._has_ended = False
+        self._has_ended = self._is_failing = False
         self._next_change = self._last_awaited = asyncio.Event()
-        self._awaited = WeakKeyDictionary[object, asyncio.Event]()
+        self._awaited = weakref.WeakKeyDictionary[object, asyncio.Event]()
         """Maps each thread or task that has waited for a change to the event that signals the next change."""
 
     def snapshot(self) -> Snapshot:
@@ -107,14 +110,13 @@ class AsyncMirror(Mirrored):
         if self._following is not None:
             raise MeshStorageError("this mirror was used before; call mirror() again for another one")
         self._pid = os.getpid()
-        pause = 0.0
         while not self._tables:
-            await asyncio.sleep(pause)
-            pause = await self._poll()
+            await self._update()
         # After the initial load, retry on every error except `ClosedError`, because the cause may be fixed later.
         self._outage = track_watch(lambda error: not isinstance(error, ClosedError))
         self._last_awaited = self._next_change
-        self._following = AsyncPeriodicTask(WeakMethod(self._follow), pause)
+        self._following = AsyncPeriodicTask(weakref.WeakMethod(self._follow), 0.0)
+        weakref.finalize(self, self._watch.leave)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -123,54 +125,60 @@ class AsyncMirror(Mirrored):
         if self._following is None or self._pid != os.getpid():
             return
         try:
+            self._watch.interrupt()
             await self._following.stop()
         finally:
+            self._watch.leave()
             self._end()
 
     async def _follow(self) -> float | None:
-        """Poll for changes. Return the seconds until the next poll, or None if the storage was closed."""
+        """Wait for changes and apply them. Return None once the storage is closed."""
         try:
-            return await self._poll()
+            delay = self._limit_delay(_LONGEST_WAIT_S)
+            # An entry that is due may have been extended since the last query, so ask the database before dropping it.
+            if self._is_failing or await self._watch.wait(clock.now() + delay) or self._expiries.find_delay() <= 0:
+                await self._update()
         except ClosedError:
             self._end()
             return None
+        return 0.0
 
-    async def _poll(self) -> float:
-        """Fetch and apply changes, and return the seconds until the next poll."""
-        # An entry that is due may have been extended since the last poll, so ask the database before dropping it.
-        if not await self._watch.should_query() and self._expiries.find_delay() > 0:
-            return self._limit_delay(self._watch.waiter.next_delay)
+    async def _update(self) -> None:
+        """Fetch and apply changes, or pause after an error."""
+        self._is_failing = True
         with Spool() as spool:
             try:
-                await self._watch.poll(spool)
+                reading = await self._watch.read(spool)
             except CompactedError:
-                self._watch.cursor = None
-                return 0.0
+                self._watch.follower.cursor = None
+                return
             except MeshStorageError as error:
                 pause = self._outage.pause(error)
                 self._publish({}, None, has_changed=False)
-                return self._limit_delay(pause)
+                await self._watch.sleep(self._limit_delay(pause))
+                return
+            self._is_failing = False
             self._outage.over()
-            await self._apply_changes(spool)
-        return self._limit_delay(self._watch.waiter.next_delay)
+            await self._apply_changes(reading, spool)
 
     def _limit_delay(self, delay: float) -> float:
         return min(delay, max(self._expiries.find_delay(), _MIN_EXPIRY_DELAY_S))
 
-    async def _apply_changes(self, spool: Spool) -> None:
+    async def _apply_changes(self, reading: Reading, spool: Spool) -> None:
         """Build a new snapshot with all spooled changes, then publish it atomically."""
         updated: dict[str, Snapshot] = {}
-        if has_changed := self._watch.cursor is None:
+        if has_changed := self._watch.follower.cursor is None:
             updated = {name: Snapshot() for name in self._names}
             self._expiries.clear()
-        for part in self._watch.parts(spool):
+        for part in self._watch.parts(reading, spool):
             for change in part.changes:
                 entries = self._copy_once(updated, change.aggregate)
                 has_changed = has_changed or not _is_same_version(entries.get(change.key), change.entry)
                 entries.take(change.key, change.entry)
                 self._expiries.note(change.aggregate, change.key, change.entry)
-            await asyncio.sleep(0)  # Yield, so that a large batch does not block other work.
-        now = self._watch.cursor and self._watch.cursor.now
+            if part.more:
+                await asyncio.sleep(0)  # Yield, so that a large batch does not block other work.
+        now = reading.cursor.now
         assert now is not None, "a poll reads the database's time"
         self._expiries.set_clock(now)
         self._publish(updated, now, has_changed=has_changed)

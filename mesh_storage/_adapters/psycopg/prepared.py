@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 
 import psycopg
 from psycopg import capabilities, generators
@@ -141,3 +142,11 @@ def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQ
             if earlier is not None:
                 earlier.append(decisive)
             decisive = result
+
+
+def skipping_next_sync(pgconn: PGconn, first: PQGen[tuple[PGresult, float]]) -> PQGen[tuple[PGresult, float]]:
+    """Return the result of `first`, and ignore the outcome of the pipeline's next transaction."""
+    result = yield from first
+    with suppress(psycopg.OperationalError):  # The first transaction has ended, even if the connection is lost now.
+        yield from pipeline_result(pgconn)
+    return result

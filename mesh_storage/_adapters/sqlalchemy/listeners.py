@@ -89,8 +89,12 @@ class ListenerTracker:
         listeners, empty, used, copies = self._snapshot
         return self._read() if any(empty) or used != copies else listeners
 
+    def are_shareable(self) -> bool:
+        """Return whether one statement or cached result may serve several callers."""
+        return self._are_trusted or self.current().per_caller is None
+
     def allow_sharing(self) -> bool:
-        """Return whether one statement or cached result may serve several callers. If not, log the reason once."""
+        """Return the same as `are_shareable`, and log each reason against sharing once."""
         reason = self.current().per_caller
         if reason is None or self._are_trusted:
             return True

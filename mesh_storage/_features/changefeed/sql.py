@@ -8,7 +8,7 @@ The triggers in `schema/triggers/` write the change log.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import cache
+from functools import cache, cached_property
 from operator import itemgetter
 from typing import Any
 
@@ -77,6 +77,35 @@ class ChangeQuery:
         """Return the query for a batch of any size, without its cursor."""
         return self._first_streamed if is_first else self._next_streamed
 
+    @cached_property
+    def select_shared(self) -> Statement:
+        """The query for several `prefixes`. Each change ends with the ids of its transactions."""
+        log = self._log(limited=True, condition=_HAS_PREFIX)
+        return self._statement(self._with_cursor(log, _LAST_WITH_XIDS, LATEST_READ, "changed.xids"), prefixes="text[]")
+
+    def divide(
+        self, rows: Sequence[Row], positions: Sequence[tuple[Cursor, str]]
+    ) -> list[tuple[Cursor, list[Row]]] | None:
+        """Return the new cursor and the change rows for each cursor and prefix, given the result of `select_shared`.
+
+        Return None if the result is incomplete, or a policy applies. Raises the same errors as `read`.
+        """
+        _, number, changed = self.read(rows, None)
+        if number is None or number > LARGEST_WHOLE or self.is_secured(rows):
+            return None
+        cursor_row = rows[0][: len(CursorRow._fields)]
+        following = {since: cursor_of(cursor_row, since) for since in {since for since, _ in positions}}
+        by_prefix: dict[str, list[Row]] = {prefix: [] for _, prefix in positions}
+        lengths = {*map(len, by_prefix)}
+        for row in changed:
+            _, key, _ = _get_change(row)
+            for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
+                by_prefix[prefix].append(row)
+        return [
+            (following[since], [row for row in by_prefix[prefix] if not all(map(since.covers, row[-1]))])
+            for since, prefix in positions
+        ]
+
     def read(self, rows: Sequence[Row], since: Cursor | None) -> tuple[Cursor, int | None, list[Row]]:
         """Parse the result of `select_whole`, and return the cursor, the change count and the change rows.
 
@@ -125,13 +154,15 @@ class ChangeQuery:
         changed = zip(map(_get_change, rows), entries, strict=True)
         return [Change(self._names[table], key, version, entry) for (table, key, version), entry in changed]
 
-    def _statement(self, sql: str) -> Statement:
+    def _statement(self, sql: str, **types: str) -> Statement:
         has_application_table = any(table.is_as_known for table in self._watched)
-        statement = Statement(sql, plan=Plan.FREE if has_application_table else Plan.FORCED)
+        statement = Statement(
+            sql, planned_by_length=False, plan=Plan.FREE if has_application_table else Plan.FORCED, **types
+        )
         statement.binary = self._binary
         return statement
 
-    def _with_cursor(self, log: str, changed: str, latest: str) -> str:
+    def _with_cursor(self, log: str, changed: str, latest: str, *more: str) -> str:
         """Return the SQL that selects a batch and its cursor. An empty batch is cheap, however large the tables are.
 
         The statement is planned only once, because the CTE `given` hides the parameter values from the planner.
@@ -140,7 +171,7 @@ class ChangeQuery:
             WITH clock AS MATERIALIZED (SELECT clock_timestamp() AS now), given AS MATERIALIZED ({_GIVEN}),
             log AS MATERIALIZED ({log}), moment AS MATERIALIZED ({select_cursor(latest, [*self._names, *self._lost])})
             SELECT moment.*, {self._is_secured()}, {self._number()}, batch.* FROM moment LEFT JOIN LATERAL (
-                {self._batch(changed)}
+                {self._batch(changed, *more)}
                 WHERE coalesce((SELECT count(*) FROM log) < (SELECT most FROM given), true) OFFSET 0
             ) AS batch ON true ORDER BY batch.number
         """
@@ -166,7 +197,7 @@ class ChangeQuery:
         known = " AND ".join(table.is_as_known for table in self._watched if table.is_as_known)
         return f"CASE WHEN {known or 'true'} THEN (SELECT count(*) FROM log) END"
 
-    def _batch(self, changed: str) -> str:
+    def _batch(self, changed: str, *more: str) -> str:
         """Return the SQL that looks up each change's row by key.
 
         OFFSET 0 stops the planner from flattening the subqueries into joins.
@@ -174,15 +205,15 @@ class ChangeQuery:
         versions = [table.version for table in self._watched if table.version]
         version = f"coalesce({', '.join([*versions, 'changed.number'])}) AS version"
         readable = [column for table in self._watched for column in table.readable]
-        lists = ", ".join(["changed.aggregate, changed.key", version, *readable, "changed.number"])
+        lists = ", ".join(["changed.aggregate, changed.key", version, *readable, "changed.number", *more])
         entries = " ".join(map(_entry, self._watched))
         return f"SELECT {lists} FROM ({changed} ORDER BY number OFFSET 0) AS changed {entries}"
 
-    def _log(self, *, limited: bool) -> str:
+    def _log(self, *, limited: bool, condition: str = "") -> str:
         """Return the SQL that selects the changes logged after a snapshot."""
         snapshot, start, stop, limit = _LIMITED if limited else _UNLIMITED
         names = _quote_names([*self._names, *self._expiries])
-        wanted = f'aggregate IN ({names}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}'
+        wanted = f'aggregate IN ({names}) AND key COLLATE "C" >= {start} AND key COLLATE "C" < {stop}{condition}'
         renamed = "".join(f" WHEN '{name}' THEN '{table}'" for name, table in self._expiries.items())
         aggregate = f"CASE aggregate{renamed} ELSE aggregate END" if renamed else "aggregate"
         if "state" in self._names:
@@ -214,6 +245,10 @@ _GIVEN = """
 # List `key` first in GROUP BY to make sorting cheaper. Most rows have different keys, so the table names rarely need to
 # be compared.
 _LAST = "SELECT aggregate, key, max(number) AS number FROM log GROUP BY key, aggregate"
+_LAST_WITH_XIDS = (
+    "SELECT aggregate, key, max(number) AS number, array_agg(xid) AS xids FROM log GROUP BY key, aggregate"
+)
+_HAS_PREFIX = ' AND key COLLATE "C" ^@ ANY(:prefixes)'
 _ALL = "SELECT aggregate, key, number FROM log"
 # These are the SQL fragments for the snapshot, the key range and the limit. A query with a limit wraps each parameter
 # in a subquery, so that the planner cannot see the value. A query without a limit uses the parameters directly.
@@ -280,6 +315,11 @@ class VisibleKeys:
         self._is_secured = False
         self._keys: set[tuple[str, str]] | None = None
         """The table names and keys, or None unless the reader has started from the beginning under a policy."""
+
+    @property
+    def is_filtered(self) -> bool:
+        """Whether a policy applies to the reader, or has applied since its first batch."""
+        return self._is_secured or self._keys is not None
 
     def begin_batch(self, *, is_secured: bool, is_first: bool) -> None:
         self._is_secured = is_secured

@@ -92,6 +92,10 @@ def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
     return lambda argument: loop.call_soon_threadsafe(callback, argument)
 
 
+def outside_event_loop(_wait: Callable[[], None]) -> None:
+    """Skip an optional wait that would block the event loop. The sync API performs it."""
+
+
 async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:
     """Wait up to `seconds` for a background task, which keeps running afterward."""
     await asyncio.wait([started], timeout=seconds)

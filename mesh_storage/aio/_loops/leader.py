@@ -11,8 +11,9 @@ from mesh_storage._util.callbacks import check_arguments, check_done
 from mesh_storage._util.durations import Duration
 from mesh_storage.aio._concurrency.callbacks import call_work, check_work
 from mesh_storage.aio._concurrency.primitives import run_cancellable
+from mesh_storage.aio._loops.waiter import STOP_CHECK_S
 from mesh_storage.aio._postgres.pool import AsyncPool
-from mesh_storage.aio.lease import LOSS_CHECK_S, AsyncLease, CampaignStoppedError
+from mesh_storage.aio.lease import AsyncLease, CampaignStoppedError
 from mesh_storage.errors import ClosedError, InvalidInputError, MeshStorageError
 
 
@@ -62,7 +63,7 @@ class AsyncLeader:
             async with lease:
                 if lease.held:
                     reasons = (self._is_stopping, lambda: lease.term.is_lost)
-                    error = await run_cancellable(partial(self._call_work, lease), reasons, LOSS_CHECK_S, self._end)
+                    error = await run_cancellable(partial(self._call_work, lease), reasons, STOP_CHECK_S, self._end)
         except ClosedError:
             return False
         # Decide only now, because the release discovers a loss that a fenced commit has met before the next renewal.

@@ -1,4 +1,4 @@
-"""The loop that implements `watch`. It polls for changes, retries during outages, and yields batches."""
+"""The loop that implements `watch`. It waits for changes, retries during outages, and yields batches."""
 
 from __future__ import annotations
 
@@ -7,12 +7,16 @@ from collections.abc import AsyncGenerator, Iterator
 from mesh_storage._features.changefeed.cursor import BEGINNING, Cursor, decode
 from mesh_storage._features.changefeed.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage._features.changefeed.types import Batch, Watchable, name_of
+from mesh_storage._features.kv.lease_timer import LeaseTerm, get_held_leases
+from mesh_storage._features.messaging.consumer_options import Stop, check_stop
+from mesh_storage._postgres.channels import choose_watch_channels
 from mesh_storage._postgres.spool import Spool
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.outage import track_watch
 from mesh_storage._util import clock
 from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
-from mesh_storage.aio._loops.waiter import AsyncWaiter, interruptible_sleep
+from mesh_storage.aio._loops.feed import POLLING, AsyncFeed, AsyncFollower, Reading
+from mesh_storage.aio._loops.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
@@ -22,7 +26,6 @@ _BOOKMARK_S = 300.0
 watcher from falling behind the retention period of the change log."""
 _CLOSE_CHECK_S = 0.25
 
-_POLLING = TransactionOptions(read_only=True, overflow=True)
 _READING = TransactionOptions(read_only=True, isolation="repeatable read", overflow=True)
 
 
@@ -38,89 +41,145 @@ class AsyncWatch:
         prefix: str,
         after: str | None,
         poll: Duration,
+        stop: Stop | None = None,
         reports_expiry: bool = False,
     ) -> None:
         self._storage = storage  # This reference keeps the bundled server running.
         self._pool = pool
         self._reader = AsyncChangeReader(aggregates, prefix, reports_expiry=reports_expiry)
-        self.cursor = decode("after", after)
-        """The cursor from which the next poll resumes. If it is None, the poll reads all current entries."""
-        self.waiter = AsyncWaiter(pool, check_seconds("poll", poll, MAX_POLL_S))
-        self.seen_at: float | None = None
-        """The `clock.now()` time up to which the caller has seen all changes, or None before the first poll."""
+        self.follower = AsyncFollower(self._reader, decode("after", after))
+        self.interval = check_seconds("poll", poll, MAX_POLL_S)
+        self._stop = check_stop(stop)
+        self._leases: tuple[LeaseTerm, ...] = ()
+        self._feed: AsyncFeed | None = None
+        self._is_interrupted = False
         if pool.observer is not None:
             pool.observer.track_watch(self, ",".join(sorted(set(map(name_of, aggregates)))))
 
-    async def batches(self) -> AsyncGenerator[Batch, None]:
-        """Yield batches until the storage is closed."""
+    @property
+    def seen_at(self) -> float | None:
+        """The `clock.now()` time up to which the caller has seen all changes, or None before the first query."""
+        return self.follower.seen_at
+
+    def start(self) -> AsyncGenerator[Batch, None]:
+        """Return the batches, which depend on the leases around this call and around their first iteration."""
+        self._leases = get_held_leases()
+        return self._iterate()
+
+    async def _iterate(self) -> AsyncGenerator[Batch, None]:
+        self._leases += get_held_leases()
         outage = track_watch()
         bookmark = clock.now() + _BOOKMARK_S
-        self.seen_at = clock.now()
-        while True:
-            if not await self.should_query() and clock.now() < bookmark:
-                await self._sleep(self.waiter.next_delay)
-                continue
-            due = clock.now() + self.waiter.next_delay
-            with Spool() as spool:
-                try:
-                    await self.poll(spool)
-                except ClosedError:
-                    return
-                except MeshStorageError as error:
-                    due = clock.now() + outage.pause(error)
-                else:
+        self.follower.seen_at = clock.now()
+        try:
+            while self._may_continue():
+                with Spool() as spool:
+                    try:
+                        reading = await self.read(spool)
+                    except ClosedError:
+                        return
+                    except MeshStorageError as error:
+                        await self.sleep(outage.pause(error))
+                        continue
                     outage.over()
-                    if not len(spool) and (self.cursor is None or clock.now() >= bookmark):
+                    if not len(spool) and (self.follower.cursor is None or clock.now() >= bookmark):
                         spool.append([])
                     if len(spool):
                         bookmark = clock.now() + _BOOKMARK_S
-                    for batch in self.parts(spool):
+                    for batch in self.parts(reading, spool):
+                        if not self._may_continue():
+                            return
                         yield batch
-            await self._sleep(due - clock.now())
+                await self.wait(bookmark)
+        finally:
+            self.leave()
 
-    async def should_query(self) -> bool:
-        """Return whether a query may find changes. If not, record that the caller is up to date."""
-        if await self.waiter.should_query():
-            return True
-        self.seen_at = max(self.seen_at or 0.0, self.waiter.polled_at)
-        return False
+    async def wait(self, until: float) -> bool:
+        """Wait until a `clock.now()` time, and return whether `read` may find changes before then."""
+        if self._should_end():
+            return self._pool.closed
+        self._pool.check_caller()
+        if self._feed is None or self._feed.process.is_inherited:
+            key = self._reader.sharing_key, self.interval
+            channels = choose_watch_channels(self._reader.list_tables())
+            feed: AsyncFeed = self._pool.feeds.setdefault(key, AsyncFeed(self._pool, channels, self.interval))
+            feed.listen(self.follower)
+            self._feed = feed
+        await self._feed.wait(self.follower, until, self._should_end, self._check_interval)
+        return self.follower.is_woken or self._pool.closed
 
-    async def poll(self, spool: Spool) -> None:
-        """Write the changes since the last poll to an empty spool, from which `parts` reads them."""
-        started = clock.now()
-        try:
-            self._last_read = started, await self._read(spool)
-        except SchemaMismatchError:  # This error is raised before any row has been spooled.
-            # A migration may have dropped a column of an application table, so retry with the current columns.
-            if not self._reader.forget():
-                raise
-            self._last_read = started, await self._read(spool)
+    async def sleep(self, seconds: float) -> None:
+        await interruptible_sleep(self._should_end, seconds, self._check_interval)
 
-    def parts(self, spool: Spool) -> Iterator[Batch]:
+    def interrupt(self) -> None:
+        """End the current and all later waits."""
+        self._is_interrupted = True
+        self.follower.signal.set()
+
+    def leave(self) -> None:
+        stop_listening(self._pool, self.follower)
+
+    async def read(self, spool: Spool) -> Reading:
+        """Write the changes since the cursor to an empty spool, from which `parts` reads them."""
+        follower = self.follower
+        received, follower.received = follower.received, None
+        follower.is_woken = False
+        if received is not None:
+            reading, rows = received
+            spool.append(rows)
+            return reading
+        async with self._pool.limit_waiters():
+            if self._feed is not None:
+                self._feed.begin_read(follower)
+            started = clock.now()
+            try:
+                return Reading(started, *await self._query(spool))
+            except SchemaMismatchError:  # This error is raised before any row has been spooled.
+                # A migration may have dropped a column of an application table, so retry with the current columns.
+                if not self._reader.forget():
+                    raise
+                return Reading(started, *await self._query(spool))
+
+    def parts(self, reading: Reading, spool: Spool) -> Iterator[Batch]:
         """Yield the spooled changes as batches. The cursor advances only after the last batch has been consumed."""
-        started, (query, cursor) = self._last_read
-        before = BEGINNING if self.cursor is None else str(self.cursor)
+        follower = self.follower
         for number, rows in enumerate(spool, start=1):
             more = number < len(spool)
-            changes = self._reader.visible.filter(query.changes(rows))
+            changes = self._reader.visible.filter(reading.query.changes(rows))
             if changes or not rows or len(spool) > 1:
-                yield Batch(changes, before if more else str(cursor), more)
-        self.cursor = cursor
-        self.seen_at = started
-        self.waiter.mark_valid()
+                yield Batch(changes, str((follower.cursor or BEGINNING) if more else reading.cursor), more)
+        follower.had_changes = bool(len(spool))
+        follower.advance(reading)
 
-    async def _read(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
+    async def _query(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
         """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
-        async with await self._pool.acquire(_POLLING) as transaction:
-            query, now, rows = await self._reader.read(transaction, self.cursor, LARGEST_WHOLE + 1)
+        since = self.follower.cursor
+        async with await self._pool.acquire(POLLING) as transaction:
+            query, now, rows = await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
         # Write all rows of a large batch to the spool before returning. The transaction can then end before the caller
         # starts to process the batch.
         if rows is None:
             async with await self._pool.acquire(_READING) as transaction:
-                return await self._reader.read_into(spool, transaction, self.cursor)
+                return await self._reader.read_into(spool, transaction, since)
         if rows:
             spool.append(rows)
         return query, now
 
-    async def _sleep(self, seconds: float) -> None:
-        await interruptible_sleep(lambda: self._pool.closed, seconds, _CLOSE_CHECK_S)
+    @property
+    def _check_interval(self) -> float:
+        return _CLOSE_CHECK_S if self._stop is None and not self._leases else STOP_CHECK_S
+
+    def _is_stopped(self) -> bool:
+        is_set = self._stop is not None and self._stop.is_set()
+        return is_set or self._is_interrupted or any(term.is_stopping for term in self._leases)
+
+    def _should_end(self) -> bool:
+        return self._pool.closed or self._is_stopped() or any(term.is_lost for term in self._leases)
+
+    def _may_continue(self) -> bool:
+        """Return False after a stop request, and raise `ConflictError` if a lease was lost."""
+        if self._is_stopped():
+            return False
+        for term in self._leases:
+            term.raise_if_lost()
+        return True

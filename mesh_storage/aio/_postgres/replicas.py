@@ -7,6 +7,7 @@ import logging
 import math
 import random
 from collections import defaultdict
+from contextlib import suppress
 from functools import partial
 
 from mesh_storage._postgres.connect.target import Server, replica_settings
@@ -18,7 +19,8 @@ from mesh_storage._postgres.replication.routing import (
     ReplicaRequirements,
     is_of_replica,
 )
-from mesh_storage._postgres.replication.wal import REPLAYED, ServerState, after_replay
+from mesh_storage._postgres.replication.wal import REPLAYED, ServerState, WalPosition, after_replay
+from mesh_storage._postgres.transaction.commit_token import CommitToken
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.outage import LogThrottle
 from mesh_storage._util.clock import now
@@ -29,6 +31,8 @@ from mesh_storage.settings import Settings
 
 logger = logging.getLogger("mesh_storage")
 
+_FLUSH_PAUSE_S = 0.004
+"""When its pauses reach this length, a waiting read checks once that the primary has sent the WAL."""
 _INITIAL_DELAY_S = 0.001
 _MAX_DELAY_S = 0.025
 _STATUS_QUERY_S = 0.01
@@ -86,6 +90,7 @@ class AsyncReplicas:
         ]
         self._records = defaultdict[Reason, LogThrottle](LogThrottle)
         self._query_deadline = 0.0
+        self._flush_at = 0.0
 
     async def close(self) -> None:
         for replica in self.all:
@@ -132,6 +137,24 @@ class AsyncReplicas:
             return
         finally:
             self._query_deadline = 0.0
+
+    async def flush_primary(self, position: WalPosition, until: float) -> None:
+        """Make the primary flush its WAL up to a position, because replicas receive only flushed WAL.
+
+        A relaxed commit or a notification leaves WAL behind, which a quiet server would flush only 200 ms later.
+        """
+        if now() < self._flush_at or self.primary.is_distributed:
+            return
+        self._flush_at = now() + _FLUSH_PAUSE_S
+        # Any durable write will do. Every role may store a commit token, and tokens expire by themselves.
+        token = CommitToken(self.primary.server.namespace, self.primary.server.clock_offset, 0.0)
+        write = b"BEGIN; SET LOCAL synchronous_commit = local; " + token.add_to(b"COMMIT", has_written=True)
+        options = TransactionOptions(timeout=max(0.001, until - now()), overflow=True)
+        with suppress(MeshStorageError):
+            async with await self.primary.acquire(options) as transaction:
+                flushed = (await transaction.server_state()).flushed
+                if flushed is not None and flushed < position.lsn:
+                    await transaction.perform(transaction.connection.send_commit, write)
 
     async def position(self) -> str:
         return str((await self._query_primary(None)).position)
@@ -208,8 +231,15 @@ class AsyncReplicaReader:
                 return reason
             if all(replica.backoff.behind.would_time_out(self._limit) for replica in waiting):
                 return reason
-            await asyncio.sleep(pause)
-            pause = min(_MAX_DELAY_S, pause * 1.5)
+            pause = await self._wait_for_replay(pause, end)
+
+    async def _wait_for_replay(self, pause: float, end: float) -> float:
+        """Sleep, and return the next pause."""
+        following = min(_MAX_DELAY_S, pause * 1.5)
+        if self._wanted.after is not None and pause < _FLUSH_PAUSE_S <= following:
+            await self._replicas.flush_primary(self._wanted.after, _share(end, 2))
+        await asyncio.sleep(pause)
+        return following
 
     async def _is_of_another_cluster(self, end: float) -> bool:
         """Return whether the WAL position `after` belongs to a different PostgreSQL cluster than the current primary.

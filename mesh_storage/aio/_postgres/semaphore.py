@@ -22,6 +22,9 @@ class AsyncFairSemaphore:
         self._free = deque[None]([None] * number)
         self._waiting = deque[AsyncWakeup]()
 
+    def has_free_slot(self) -> bool:
+        return bool(self._free) and not self._waiting
+
     def try_acquire(self) -> bool:
         """Acquire a slot if one is free and no other caller is waiting. Return whether a slot was acquired."""
         if self._waiting:

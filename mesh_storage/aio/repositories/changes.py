@@ -7,10 +7,18 @@ from functools import partial
 
 from mesh_storage._features.call_modes import reads
 from mesh_storage._features.changefeed.app_tables import LOOK_UP, service_tables
-from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, decode, omit_xmin
-from mesh_storage._features.changefeed.sql import PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
-from mesh_storage._features.changefeed.types import Batch, Watchable
+from mesh_storage._features.changefeed.cursor import CURSOR, Cursor, cursor_of, decode, find_earliest, omit_xmin
+from mesh_storage._features.changefeed.sql import (
+    LARGEST_WHOLE,
+    PART_SIZE,
+    ChangeQuery,
+    VisibleKeys,
+    query_of,
+    split_names,
+)
+from mesh_storage._features.changefeed.types import WATCHABLE, Batch, Watchable
 from mesh_storage._features.kv.sql import key_range
+from mesh_storage._features.kv.task_schedule import RESERVED_PREFIX
 from mesh_storage._postgres.spool import Spool
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -29,8 +37,16 @@ class AsyncChangeReader:
         self._query_of = partial(query_of, reports_expiry=reports_expiry)
         self._library_tables, self._app_tables = split_names(aggregates)
         self._keys = key_range(prefix)
+        self.prefix = prefix
         self.visible = VisibleKeys()
+        is_reserved = prefix.startswith(RESERVED_PREFIX)
+        self.sharing_key = (*self._library_tables, *self._app_tables.items(), reports_expiry, is_reserved)
+        """A value that is equal for the readers that `read_for_many` can serve together."""
         self._query = None if self._app_tables else self._query_of(*self._library_tables)
+
+    def list_tables(self) -> list[str]:
+        """Return the names of the tables in the database."""
+        return [*(WATCHABLE[watched.name].table.name for watched in self._library_tables), *self._app_tables]
 
     async def read(
         self, transaction: AsyncTransaction, since: Cursor | None, limit: int | None = None
@@ -50,6 +66,23 @@ class AsyncChangeReader:
                 self.visible.check(query, changed)
                 return query, now, changed if limit is None or number < limit else None
             self._query = None
+
+    async def read_for_many(
+        self, transaction: AsyncTransaction, positions: list[tuple[Cursor, str]]
+    ) -> tuple[ChangeQuery, list[tuple[Cursor, list[Row]]]] | None:
+        """Return the new cursor and the rows for each cursor and prefix, or None if each needs its own query."""
+        if (query := self._query) is None:
+            return None
+        prefixes = [*{prefix for _, prefix in positions}]
+        parameters = {
+            **key_range(RESERVED_PREFIX if self.prefix.startswith(RESERVED_PREFIX) else ""),
+            "prefixes": prefixes,
+            "limit": LARGEST_WHOLE + 1,
+            "snapshot": find_earliest({cursor for cursor, _ in positions}).snapshot,
+        }
+        rows = await transaction.fetch_all(await fit_to_role(transaction, query.select_shared), parameters)
+        parts = query.divide(rows, positions)
+        return None if parts is None else (query, parts)
 
     async def read_into(
         self, spool: Spool, transaction: AsyncTransaction, since: Cursor | None
