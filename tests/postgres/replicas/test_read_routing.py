@@ -18,7 +18,18 @@ from sqlalchemy import insert, text
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Settings, StateEntry, StorageTimeoutError
 from mesh_storage._util import clock
 from mesh_storage.health import Health
-from tests.postgres.replicas.conftest import Open, pause, port_of, ports, put, read, read_from, reasons, resume
+from tests.postgres.replicas.conftest import (
+    Open,
+    deployed,
+    pause,
+    port_of,
+    ports,
+    put,
+    read,
+    read_from,
+    reasons,
+    resume,
+)
 from tests.support.helpers import executed
 from tests.support.postgres_servers import PASSWORD, Replication, execute
 from tests.support.processes import eventually
@@ -79,6 +90,15 @@ def test_read_after_position_waits_for_replica_to_replay_it(replicated: MeshStor
     resume(*servers.standbys)
     reading.join()
     assert seen == [b"after"]
+
+
+def test_read_after_a_notification_does_not_wait_for_the_wal_writer(programs: Path, opens: Open) -> None:
+    with deployed(programs, "-c", "wal_writer_delay=10s", standbys=1) as servers, opens(servers) as storage:
+        for value in (b"first", b"second", b"third"):
+            storage.state.put("k", value)
+            position = storage.position()
+            with storage.begin(read_only=True, replica=True, after=position, timeout=10) as uow:
+                assert (uow.state.get("k").value, port_of(uow)) == (value, servers.standbys[0].port)
 
 
 def test_read_after_position_picks_replica_that_has_replayed_it(replicated: MeshStorage, servers: Replication) -> None:
