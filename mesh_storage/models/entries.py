@@ -32,6 +32,7 @@ def quick_constructor(model: Any) -> Callable[..., None]:
             self._is_new = True
             self.__dict__ = values
         else:
+            self._given = {*values}
             instrumented(self, **values)
 
     __init__.__qualname__ = f"{model.__qualname__}.__init__"

@@ -103,7 +103,7 @@ class AsyncFeed:
     async def wait(self, own: AsyncFollower, until: float, should_end: Callable[[], bool], check: float) -> None:
         """Wait to be woken, until a `clock.now()` time, or for `should_end`, which is called every `check` seconds."""
         is_current = own.wake_seen is self._last_wake
-        if not is_current and clock.now() - (own.seen_at or 0.0) > _BEHIND_S + self._interval:
+        if not is_current and clock.now() - (own.seen_at or 0.0) > _BEHIND_S:
             own.wake()
             return
         if is_current and own.had_changes:
