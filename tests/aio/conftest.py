@@ -85,6 +85,10 @@ class Watch:
         """Count the client connections to the database, excluding this object's two connections."""
         return len(self._others("true"))
 
+    def listeners(self) -> int:
+        """Count the connections that receive notifications, or have done so. A storage has one besides its pool."""
+        return min(1, len(self._others("query ~ '^(LISTEN|UNLISTEN|SHOW transaction_read_only)'")))
+
     def waiting(self) -> int:
         """Count the connections that are waiting for a lock."""
         query = (
@@ -174,4 +178,4 @@ async def assert_at_rest(storage: AsyncMeshStorage, watch: Watch) -> None:
         for number in range(health.pool_size):
             uow = await stack.enter_async_context(storage.unit_of_work(timeout=10))
             await uow.state.put(f"at rest {number}", b"")
-    await assert_eventually(lambda: not watch.busy() and watch.connections() <= health.pool_size)
+    await assert_eventually(lambda: not watch.busy() and watch.connections() <= health.pool_size + watch.listeners())
