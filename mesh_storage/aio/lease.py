@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from contextlib import closing
 from typing import Self
-from weakref import WeakMethod
+from weakref import WeakMethod, ref
 
 from mesh_storage._features.kv.lease_timer import LeaseTerm
 from mesh_storage._mapping import validation
@@ -136,7 +136,8 @@ class AsyncLease:
         except BaseException:
             await self.__aexit__(None, None, None)  # The lease may have been acquired just before the interruption.
             raise
-        self.term.enter_block()
+        reference = ref(self)
+        self.term.enter_block(lambda: (lease := reference()) is not None and not lease._pool.closed)  # noqa: SLF001
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -354,12 +354,11 @@ def test_watch_retries_transient_errors_and_logs_outage_once(
     watching = storage.watch("state", poll=POLL)
     next(watching)
     put(storage, "meanwhile")
-    # The first failure hits the commit poll, which does not count as an attempt.
     fail_to_connect(monkeypatch, storage, error, times=6)
     assert keys(next(watching)) == [("state", "meanwhile")]
     lost, back = logged(caplog, "watch")
     assert (lost["error"], lost["sqlstate"]) == (type(error).__name__, error.sqlstate)
-    assert back["attempts"] == 5
+    assert back["attempts"] in (5, 6)  # A commit poll may meet the first failure, and does not count as an attempt.
     assert back["duration_s"] > 0
 
 

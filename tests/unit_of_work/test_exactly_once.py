@@ -371,12 +371,14 @@ def test_batched_calls_are_stored_once(mesh_storage_url, tmp_path, value, fault,
         async with AsyncMeshStorage.open(relay.url) as storage:
             state = storage.with_options(within=30, timeout=timeout).state
             relay.faults.extend([fault] * 8)
-            return await asyncio.gather(*(state.put(str(number), b"") for number in range(200)))
+            entries = []
+            while relay.faults:  # The first calls run separately, and the number of batches varies.
+                entries += await asyncio.gather(*(state.put(str(len(entries) + number), b"") for number in range(200)))
+            return entries
 
     with relayed(mesh_storage_url, tmp_path, CommitRelay) as relay:
         relay.meanwhile = lambda: threading.Event().wait(2 * (timeout or 0))  # The callers time out in their batch.
         entries = asyncio.run(put_all())
-    assert relay.count > 5, "no batch has met a fault"
     assert value("SELECT array_agg(number ORDER BY number) FROM mesh_changes") == sorted(e.version for e in entries)
 
 

@@ -28,8 +28,8 @@ class LeaseTerm:
         self._is_released = False
         self.over = False
         """Whether the lease was released or taken over by another holder."""
-        self.is_in_block = False
-        """Whether the lease's `with` block is running."""
+        self.is_in_block: Callable[[], bool] = lambda: False
+        """Returns whether the lease's `with` block is running."""
 
     @property
     def left(self) -> float:
@@ -69,12 +69,13 @@ class LeaseTerm:
         self._is_released = self.left > 0
         self.over = True
 
-    def enter_block(self) -> None:
-        self.is_in_block = True
+    def enter_block(self, is_in_use: Callable[[], bool]) -> None:
+        """Add the term to the context. A block that is never left counts only for as long as `is_in_use()` is true."""
+        self.is_in_block = is_in_use
         HELD_LEASES.set((*get_held_leases(), self))
 
     def leave_block(self) -> None:
-        self.is_in_block = False
+        self.is_in_block = lambda: False
         HELD_LEASES.set(get_held_leases())  # `reset` would fail if another context has entered the block.
 
 
@@ -90,4 +91,4 @@ def get_held_leases() -> tuple[LeaseTerm, ...]:
 
     The variable may also list blocks that have ended, if a task has copied it or another context has left the block.
     """
-    return tuple(term for term in HELD_LEASES.get() if term.is_in_block)
+    return tuple(term for term in HELD_LEASES.get() if term.is_in_block())

@@ -303,3 +303,11 @@ def test_watch_outlives_a_lease_that_was_released(writer):
     writer.runtime_config.put("key", 1)
     with closing(batches):
         assert [change.key for change in next(batches).changes] == ["key"]
+
+
+def test_watch_ignores_an_abandoned_lease_of_a_closed_storage(url):
+    with opened(url) as crashed:
+        lease = crashed.lease("leader", b"me", ttl=0.1).__enter__()
+    assert eventually(lambda: not lease.held)
+    with opened(url) as storage:
+        assert next(storage.watch("routes")).changes == []
