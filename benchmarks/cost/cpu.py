@@ -6,6 +6,7 @@ import asyncio
 import gc
 import inspect
 import itertools
+import os
 import time
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -135,6 +136,7 @@ async def _time_requests(pipe: Connection, api: str) -> None:
 
 
 def _serve(pipe: Connection, api: str) -> None:
+    os.environ["MESH_STORAGE_NOTIFY"] = "false"  # benchmarks.notify has the limits for notifications.
     asyncio.run(_time_requests(pipe, api))
 
 
