@@ -6,7 +6,6 @@ python -m benchmarks.readme
 from __future__ import annotations
 
 import argparse
-import json
 import re
 import sys
 import textwrap
@@ -14,11 +13,11 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from benchmarks import notify
 from benchmarks.fleet.page import find_planned_fleets
 from benchmarks.fleet.report import Result, load
 from benchmarks.harness import markdown
 from benchmarks.harness.report import MissingResultError, Report
+from benchmarks.notify import findings
 from benchmarks.page import RESULTS, format_throughput
 from benchmarks.workloads import readme_reads
 from benchmarks.workloads.direct_calls import PSYCOPG
@@ -44,8 +43,7 @@ def _format_figures(report: Report) -> str:
         "Reading one message without a transaction": report.comparison(readme_reads.DIRECT),
         "Reading one message in a transaction": report.comparison(readme_reads.IN_TRANSACTION),
     }
-    latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
-    notified = latency["consume, notify"]
+    (latency,) = findings.load()["procrastinate"]
     rows = [
         [
             "Durable heartbeats from 256 tasks, which the library batches",
@@ -61,9 +59,9 @@ def _format_figures(report: Report) -> str:
             for task, read in reads.items()
         ),
         [
-            "From `send` to the handler in another process, with `notify`",
-            f"**{latency[notify.PEER] / notified:.1f} times** as fast as {notify.PEER}, by median latency",
-            f"{notified:.1f} ms",
+            "From `send` to the handler in another process",
+            f"**{latency.baseline / latency.result:.1f} times** as fast as {findings.PEER}, by median latency",
+            f"{latency.result:.1f} ms",
         ],
     ]
     return markdown.table(
@@ -74,11 +72,9 @@ def _format_figures(report: Report) -> str:
 def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
     sockets = _find_planned_nodes(fleets, "WebSocket")
     polls = _find_planned_nodes(fleets, "HTTP")
-    latency = json.loads(notify.RESULTS.read_text(encoding="utf-8"))["latency"]
     return (
         f"The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), and some "
-        "ratios vary by a third between days, so measure your own. Without `notify`, a consumer polls, and its median "
-        f"latency is {latency['consume']:.0f} ms.\n\n"
+        "ratios vary by a third between days, so measure your own.\n\n"
         "**The library is [slower than handwritten SQL](docs/performance.md) for single calls in a unit of work, and "
         f"for bulk work.** Run at least two processes, and [plan](docs/scaling.md) for **{sockets:,} nodes per "
         f"process** over WebSockets, or {polls:,} over HTTP, with a heartbeat every 30 s and a command every minute. "

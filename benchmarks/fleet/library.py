@@ -102,7 +102,7 @@ def build_settings(url: str, plan: Plan) -> Settings:
     """Return the default settings, with the plan's path to the Citus workers."""
     if plan.direct:  # Earlier releases do not have this setting.
         return Settings(url=SecretStr(url), citus_direct=True)
-    return Settings(url=SecretStr(url), notify=True) if plan.notify else Settings(url=SecretStr(url))
+    return Settings(url=SecretStr(url)) if plan.notify else Settings(url=SecretStr(url), notify=False)
 
 
 def _address_separately(command_id: str, nodes: list[str], content: bytes) -> list[Message]:

@@ -83,7 +83,8 @@ class Plan:
     """The time that a proxy adds to each round trip between the service and the database."""
     partitioned: bool = False
     """Whether each process serves, and sends commands to, only the nodes of its partition."""
-    notify: bool = False
+    notify: bool = True
+    """Whether the service keeps the default of the setting `notify`, instead of turning it off."""
     cache_tokens: bool = False
     """Whether tokens are cached, as in docs/scale-out.md."""
     statistics: bool = True

@@ -24,11 +24,12 @@ import pytest
 
 import benchmarks.workloads
 from benchmarks import __main__ as command
-from benchmarks import disk, notify, page
+from benchmarks import disk, page
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.measurement import Measurement
 from benchmarks.harness.report import Report
+from benchmarks.notify import findings
 from benchmarks.workloads import direct_calls, growth
 from tests.support.platforms import needs_linux
 
@@ -141,9 +142,9 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
 
 
 def test_performance_page_names_only_the_measured_version():
-    named = re.findall(r"\b\d+\.\d+\.\d+\b", notify.PAGE.read_text())
+    named = re.findall(r"\b\d+\.\d+\.\d+\b", findings.PAGE.read_text())
     assert named == [Report.from_json(page.RESULTS.read_text()).version]
-    assert named == [json.loads(notify.RESULTS.read_text())["version"]]
+    assert named == [json.loads(findings.RESULTS.read_text())["version"]]
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:
