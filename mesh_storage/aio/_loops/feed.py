@@ -68,11 +68,6 @@ class AsyncFollower:
         self.cursor = reading.cursor
         self.seen_at = reading.started
 
-    def wake(self, received: tuple[Reading, list[Row]] | None = None) -> None:
-        self.received = received
-        self.is_woken = True
-        self.signal.set()
-
 
 class AsyncFeed:
     """Serves the watches of one storage that read the same tables at the same interval."""
@@ -87,6 +82,8 @@ class AsyncFeed:
         self._on_notification = for_other_threads(self._note_wake)
         self._lock = threading.Lock()
         self._waiting: dict[AsyncFollower, None] = {}
+        self._leaving: dict[AsyncFollower, None] = {}
+        """The watches that were woken. Each signals the next, so that their threads do not compete for the GIL."""
         self._driver: AsyncFollower | None = None
         self._last_wake = object()
         """An object that is replaced whenever the tables may have changed."""
@@ -104,7 +101,7 @@ class AsyncFeed:
         """Wait to be woken, until a `clock.now()` time, or for `should_end`, which is called every `check` seconds."""
         is_current = own.wake_seen is self._last_wake
         if not is_current and clock.now() - (own.seen_at or 0.0) > _BEHIND_S:
-            own.wake()
+            own.is_woken = True
             return
         if is_current and own.had_changes:
             self._pacing.reset()
@@ -124,10 +121,22 @@ class AsyncFeed:
         finally:
             with self._lock:
                 self._waiting.pop(own, None)
+                self._leaving.pop(own, None)
                 if self._driver is own:
                     self._driver = None
-                if self._driver is None and self._waiting:
-                    next(iter(self._waiting)).signal.set()
+                self._signal_next()
+
+    def _wake(self, follower: AsyncFollower) -> None:
+        del self._waiting[follower]
+        self._leaving[follower] = None
+        follower.is_woken = True
+
+    def _signal_next(self) -> None:
+        """Let the next woken watch leave. After the last one, make sure that a waiting watch is the driver."""
+        if self._leaving:
+            next(iter(self._leaving)).signal.set()
+        elif self._driver is None and self._waiting:
+            next(iter(self._waiting)).signal.set()
 
     def _note_wake(self, _channels: object = None) -> None:
         self._last_wake = object()
@@ -152,8 +161,9 @@ class AsyncFeed:
         with self._lock:
             alone = [follower for follower in outdated if follower.wake_seen is not wake and follower in self._waiting]
             for follower in alone:
-                del self._waiting[follower]
-                follower.wake()
+                self._wake(follower)
+            if self._driver not in self._leaving:
+                self._signal_next()
         self._resume_at = clock.now() + min(self._interval, _PAUSE_PER_READER_S * (len(alone) - 1))
         return 0.0
 
@@ -193,7 +203,7 @@ class AsyncFeed:
                 if follower in self._waiting and follower.cursor is since:
                     follower.wake_seen = wake
                     if rows:
-                        del self._waiting[follower]
-                        follower.wake((Reading(started, query, cursor), rows))
+                        follower.received = Reading(started, query, cursor), rows
+                        self._wake(follower)
                     else:
                         follower.advance(Reading(started, query, cursor))
