@@ -5,7 +5,7 @@ while holding the table lock. The constraints are therefore recreated as NOT VAL
 a distributed database the columns are not changed, because Citus cannot change the type of a distribution column.
 """
 
-from alembic import context, op
+from alembic import op
 
 from mesh_storage._adapters.alembic import is_offline
 from mesh_storage.schema.migrations import legacy_preflight, ops
@@ -47,7 +47,7 @@ def upgrade() -> None:
             return
         # A restore passes its own connection, and skips the check for dependent objects. A restore has exclusive access
         # to the tables, so a slow type change is acceptable.
-        if "connection" not in context.config.attributes:
+        if "connection" not in op.get_context().config.attributes:
             legacy_preflight.check_dependents(op.get_bind(), COLUMNS)
     for table, columns in COLUMNS.items():
         ops.lock(table)

@@ -41,7 +41,6 @@ except ConfigurationError as error:
 def test_only_the_platforms_module_branches_on_the_platform():
     branch = re.compile(r"(?m)^(?!\s*assert ).*\b(sys\.platform|os\.name|platform\.system)\b")
     branching = [path for path in PACKAGE.rglob("*.py") if branch.search(path.read_text(encoding="utf-8"))]
-    # The plugin is a generated copy of a module that Alembic loads without importing the package.
     assert sorted(branching) == [PACKAGE / "_util" / "platforms.py"]
 
 

@@ -117,7 +117,7 @@ def test_manual_repairs_a_stamp_that_an_earlier_release_accepted(url, monkeypatc
     if has_tables:
         Base.metadata.create_all(engine_of(url))
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(library_env, "_check_before_stamp", lambda _: None)
+        earlier_release.setattr(library_env, "_check_before_stamp", lambda *_: None)
         run_alembic(url, "stamp", "head")
     execute(url, re.search("`(DROP TABLE .*?)`", (ROOT / "docs/errors.md").read_text())[1])
     run_alembic(url, "upgrade", "head")

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import io
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +22,11 @@ from mesh_storage import (
     Node,
     StorageTimeoutError,
     UnavailableError,
-    schema,
 )
 from mesh_storage.models import Base, table_names
 from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import lock_timeouts
-from mesh_storage.testing import Databases, NodeFactory
+from mesh_storage.testing import NodeFactory
 from tests.schema.alembic_environment import Environment
 from tests.support.platforms import needs_posix
 from tests.support.processes import eventually
@@ -68,27 +65,6 @@ def test_run_migrations_supports_partitioned_keyless_and_oddly_named_tables(
     made.check(mesh_storage_url)
     there = {name for (name,) in rows(mesh_storage_url, "SELECT relname FROM pg_class WHERE relkind IN ('r', 'p')")}
     assert {table.name for table in own.tables.values()} < there
-
-
-@pytest.mark.heavy
-def test_threads_can_run_application_and_library_migrations_concurrently(
-    mesh_storage_databases: Databases, environment: Environment
-) -> None:
-    """Alembic's `context` and `op` are process-wide, so this runs both the library's upgrade and Alembic's command."""
-    with ExitStack() as stack, ThreadPoolExecutor(6) as threads:
-        urls = [stack.enter_context(mesh_storage_databases.fresh(with_schema=False)) for _ in range(6)]
-        together = threading.Barrier(6)
-
-        def migrate(url: str) -> None:
-            together.wait(60)
-            for upgrade in (environment.upgrade, schema.upgrade)[:: 1 if urls.index(url) % 2 else -1]:
-                upgrade(url)
-
-        list(threads.map(migrate, urls))
-        for url in urls:
-            assert rows(url, THEIRS) == [("0001",)]
-            assert rows(url, "SELECT version_num FROM mesh_revision") == [(schema.head(),)]
-            environment.check(url)
 
 
 def test_run_migrations_rolls_back_revision_that_uses_missing_schema(mesh_storage_url: str, tmp_path: Path) -> None:

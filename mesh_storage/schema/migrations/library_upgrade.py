@@ -9,6 +9,7 @@ from contextlib import nullcontext
 import sqlalchemy
 import sqlalchemy.exc
 
+from mesh_storage._adapters.alembic import run_command
 from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
 from mesh_storage.errors import ConfigurationError, StorageTimeoutError
 from mesh_storage.models import table_names
@@ -52,8 +53,6 @@ def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = la
     The upgrade runs online, unless the connection is in a transaction or in autocommit mode. The connection's settings
     are restored afterwards.
     """
-    from alembic import command
-
     is_atomic = connection.in_transaction() or is_autocommit(connection)
 
     def apply_limits() -> None:
@@ -69,7 +68,7 @@ def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = la
             caller_connection.atomic(connection) if is_atomic else nullcontext(),
         ):
             apply_limits()
-            command.upgrade(config, "head")
+            run_command("upgrade", config, "head")
 
     logger.info("upgrading the mesh_storage schema first", extra={"event": "deploy", "revision": "head"})
     try:
