@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 RELEASE_LIMIT = 1.03
-ANCHOR_LIMIT = 1.05
-"""The limit relative to 0.6.0. It includes 2% for the method calls through which the transaction owns its state."""
 MODEL_LIMIT = 2.3
 """The limit for adding 1,000 application objects, relative to 1,000 nodes."""
 
@@ -57,6 +55,7 @@ TARGETS = {
 SESSION = "Session"
 UNPROTECTED = "run without a token"
 """The server does most of the work for a commit token, so this comparison is of the elapsed time."""
+CPU_COMMIT = "2f91fdc"
 CPU_RELEASE = "0.10.5"
 """The last release that wrote objects without a Session."""
 CPU_LIMITS = {
@@ -79,12 +78,12 @@ CPU_LIMITS = {
 }
 
 
-def find_regressions(ours: Costs, release: Costs, instruction_limit: float = RELEASE_LIMIT) -> Iterator[str]:
+def find_regressions(ours: Costs, release: Costs) -> Iterator[str]:
     """Describe each count that has grown too much since a release."""
     for name, cost in ours.items():
         if TARGETS[name].relative_to_pool is None:
             continue
-        limits = {"statements": 1, "round trips": 1, "instructions": instruction_limit}
+        limits = {"statements": 1, "round trips": 1, "instructions": RELEASE_LIMIT}
         for (unit, limit), now, before in zip(limits.items(), cost, release[name], strict=True):
             if now > before * limit:
                 yield f"{name} takes {now:,} {unit} instead of {before:,}"

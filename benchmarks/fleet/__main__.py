@@ -17,8 +17,7 @@ from benchmarks.fleet.http_group import FileLimitError
 from benchmarks.fleet.page import update_page
 from benchmarks.fleet.plan import FEATURES, Plan
 from benchmarks.fleet.run import find_largest, run_fleet, walk_to_limit
-from benchmarks.harness.releases import PREVIOUS
-from tools.archives import MissingCommitError
+from tools.archives import PREVIOUS_COMMIT, MissingCommitError
 from tools.citus_cluster import ClusterError
 
 
@@ -188,7 +187,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--roll",
         nargs="?",
-        const=PREVIOUS,
+        const=PREVIOUS_COMMIT,
         metavar="COMMIT",
         help="roll from a release (%(const)s) to this tree and back",
     )

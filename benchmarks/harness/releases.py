@@ -12,12 +12,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import mesh_storage
-from tools.archives import RELEASES, extract_commit
-
-PREVIOUS, _ = [*RELEASES.values()][-1]
-ANCHOR, _ = RELEASES["0.6.0"]
-COMPARED = ",".join(dict.fromkeys([PREVIOUS, ANCHOR]))
-"""The commits to compare with. The older one stays, so that small losses cannot add up from release to release."""
+from tools.archives import extract_commit
 
 
 @contextmanager

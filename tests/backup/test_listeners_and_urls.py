@@ -1,6 +1,5 @@
 """Backups and restores ignore the application's listeners, and accept a URL."""
 
-import tarfile
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -10,7 +9,7 @@ from sqlalchemy import Connection
 from mesh_storage import InvalidInputError, MeshStorage, backup
 from tests.support.both_apis import opener
 from tests.support.helpers import listening
-from tools.archives import extract
+from tools.archives import extract_backup
 
 
 @pytest.fixture
@@ -35,9 +34,7 @@ def test_open_verified_backup_and_restore_work_under_a_role_listener(api, tmp_pa
 
 @pytest.mark.heavy
 def test_restore_of_an_older_schema_fires_no_events(mesh_storage_url, fired, tmp_path):
-    with tarfile.open(Path(__file__).parent.parent / "stored/0009/backup.tar.gz") as archive:
-        extract(archive, tmp_path)
-    path = next(tmp_path.rglob("manifest.json")).parent
+    path = extract_backup(Path(__file__).parent.parent / "stored/0009", tmp_path)
     backup.verify(path)
     backup.restore(mesh_storage_url, path, overwrite=True)
     assert fired == []

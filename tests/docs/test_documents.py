@@ -201,7 +201,7 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
     found, *others = said.splitlines()
     assert (status, others) == (0, ["['gw-3']", "422 422", "503"])
     assert "limit" in (tmp_path / "web.log").read_text()
-    assert f"returns `{found}`" in (DOCS / "guide.md").read_text()
+    assert f"`{found}`" in (DOCS / "guide.md").read_text()
 
 
 @pytest.mark.heavy

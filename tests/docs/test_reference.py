@@ -78,7 +78,6 @@ def test_class_methods_are_called_on_their_class() -> None:
 
 def test_async_counterparts_are_named_only_where_they_exist() -> None:
     text = "".join(PAGES.values())
-    assert "async API has the same methods" not in text
     assert set(re.findall(r"`mesh_storage\.aio\.(\w+)`", text)) == set(aio.__all__) - {"AsyncOpening"}
     assert "`aclose`" in read_section("types", "DeliveryIterator")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pickle
 import subprocess
-import tarfile
 from dataclasses import replace
 
 import pytest
@@ -17,7 +16,7 @@ from mesh_storage.testing import NodeFactory
 from tests.docs.conftest import ROOT, run
 from tests.support.postgres_servers import new_server
 from tests.support.schema_helpers import as_user, execute, rows, run_alembic
-from tools.archives import extract
+from tools.archives import extract_backup
 
 ROLES = """
     CREATE ROLE migrator LOGIN PASSWORD 'hush'; CREATE ROLE app LOGIN PASSWORD 'hush'; CREATE ROLE "100% reader";
@@ -191,12 +190,10 @@ class TestNewObjectsAreClosed:
 
     @pytest.mark.parametrize("revision", ["0009", "0030"])
     def test_restore_of_earlier_release_closes_them(self, url, tmp_path, revision):
-        with tarfile.open(ROOT / "tests" / "stored" / revision / "backup.tar.gz") as archive:
-            extract(archive, tmp_path)
-        (manifest,) = tmp_path.rglob("manifest.json")
-        backup.restore(url, manifest.parent)
+        path = extract_backup(ROOT / "tests" / "stored" / revision, tmp_path)
+        backup.restore(url, path)
         assert "alembic_version" not in tables_of(url, "anon")
-        backup.restore(url, manifest.parent, overwrite=True)
+        backup.restore(url, path, overwrite=True)
 
     def test_repair_closes_them(self, url):
         schema.upgrade(url)

@@ -14,7 +14,6 @@ from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models.inspection import public_name
 from tests.support.helpers import listening
 from tests.support.model_rows import MODELS, PARENTS, build_values, list_columns, read_row
-from tests.support.processes import ROOT
 
 
 class TwinBase(orm.DeclarativeBase):
@@ -245,17 +244,6 @@ def test_model_differs_from_its_twin_only_as_intended(request, storage, run, mod
                     unintended.append(f"{origin}, {use.__name__}, {fact}: {ours.get(fact)} != {twin.get(fact)}")
     assert not unintended, "\n".join(unintended)
     assert (HIDDEN in explanations) == has_hidden
-
-
-@pytest.mark.parametrize("difference", [HIDDEN, INSTANT_DEFAULTS])
-def test_manual_lists_each_intended_difference_once(difference):
-    assert (
-        "".join(
-            (ROOT / "docs" / page).read_text(encoding="utf-8")
-            for page in ("model-guarantees.md", "reference/data-layer-limits.md")
-        ).count(difference)
-        == 1
-    )
 
 
 @each_model

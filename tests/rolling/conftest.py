@@ -13,10 +13,8 @@ import pytest
 
 from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
-from tools.archives import RELEASES, MissingCommitError, extract_commit
+from tools.archives import PREVIOUS_COMMIT, PREVIOUS_VERSION, MissingCommitError, extract_commit
 
-*OLDER, PREVIOUS = RELEASES
-COMMIT, HEAD = RELEASES[PREVIOUS]
 PROGRAMS = Path(__file__).parent / "programs"
 
 
@@ -50,25 +48,11 @@ class Release:
 
 
 @pytest.fixture(
-    scope="session", params=[*OLDER, pytest.param(PREVIOUS, marks=pytest.mark.guarantee(name="previous release"))]
+    scope="session", params=[pytest.param(PREVIOUS_VERSION, marks=pytest.mark.guarantee(name="previous release"))]
 )
-def version(request: pytest.FixtureRequest) -> str:
-    """Return the version of each earlier release in turn."""
-    return request.param
-
-
-@pytest.fixture(scope="session")
-def release(version: str, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """Return a checkout of the release."""
-    commit, _ = RELEASES[version]
-    return taken(commit, tmp_path_factory.mktemp("release"))
-
-
-@pytest.fixture
-def head(version: str) -> str:
-    """Return the head revision of the release."""
-    _, revision = RELEASES[version]
-    return revision
+def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """Return a checkout of the previous release."""
+    return taken(PREVIOUS_COMMIT, tmp_path_factory.mktemp("release"))
 
 
 def taken(commit: str, path: Path) -> Release:

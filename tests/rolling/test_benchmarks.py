@@ -8,22 +8,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.rolling.conftest import COMMIT, taken
+from tests.rolling.conftest import taken
 from tests.support.platforms import needs_linux
+from tools.archives import PREVIOUS_COMMIT
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(300), needs_linux("the benchmarks read /proc")]
 
 
 @pytest.fixture(autouse=True)
 def _require_history(tmp_path: Path) -> None:
-    taken(COMMIT, tmp_path)
+    taken(PREVIOUS_COMMIT, tmp_path)
 
 
 def test_fleet_rolls_forward_and_back_without_losing_a_command() -> None:
     from benchmarks.fleet.plan import Plan
     from benchmarks.fleet.run import LATE_ROLL, run_fleet
 
-    result = run_fleet(Plan("library", 200, 10, roll=COMMIT), None)
+    result = run_fleet(Plan("library", 200, 10, roll=PREVIOUS_COMMIT), None)
     assert (result.unfinished, result.duplicated) == (0, 0)
     assert result.errors.keys() <= {LATE_ROLL}  # A busy machine starts the processes slowly.
     assert replace(result, errors={"send: UnavailableError": 1}).find_violations()

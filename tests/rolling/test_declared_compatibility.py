@@ -8,16 +8,16 @@ import pytest
 
 from mesh_storage import schema
 from mesh_storage.schema.migrations import compatibility
-from tests.rolling.conftest import HEAD
+from tools.archives import PREVIOUS_HEAD
 
 
 @pytest.mark.parametrize("revision", schema.revisions())
 def test_every_revision_stays_compatible_with_latest_release(revision: str) -> None:
     oldest = compatibility.oldest_release(revision)
     assert oldest in schema.revisions(), f"revision {revision} must say which release is the oldest that works on it"
-    assert oldest <= min(revision, HEAD), (
-        f"revision {revision} needs the release of {oldest}, which is not out: the newest one is of {HEAD}. First add "
-        "what is new, and take away what is old after a release that does without it"
+    assert oldest <= min(revision, PREVIOUS_HEAD), (
+        f"revision {revision} needs the release of {oldest}, which is not out: the newest one is of {PREVIOUS_HEAD}. "
+        "First add what is new, and take away what is old after a release that does without it"
     )
 
 

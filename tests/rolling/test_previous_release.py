@@ -19,29 +19,17 @@ from tests.rolling.conftest import PROGRAMS, Release, taken
 from tests.support.helpers import message
 from tests.support.roles import PASSWORD
 from tests.support.schema_helpers import execute, rows, server
+from tools.archives import PREVIOUS_HEAD
 
 pytestmark = pytest.mark.heavy
 
-CONTRACT = {
-    "0.1.0": [
-        f"tests/contract/test_contract_{name}.py" for name in ("repositories", "versions", "deliveries", "transactions")
-    ],
-    "0.2.0": [
-        "tests/repositories/test_keyed_repositories.py",
-        "tests/kv/test_versions_and_expiry.py",
-        "tests/messaging/test_deliveries.py",
-        "tests/transactions/test_unit_of_work.py",
-    ],
-}
-"""The tests of each release's core behavior. The paths are in the release's commit, not in this checkout."""
-CONTRACT["0.5.0"] = CONTRACT["0.4.0"] = CONTRACT["0.3.0"] = CONTRACT["0.2.0"]
-CONTRACT["0.10.0"] = CONTRACT["0.9.0"] = CONTRACT["0.8.0"] = CONTRACT["0.7.0"] = CONTRACT["0.6.0"] = [
+CONTRACT = [
     "tests/repositories/test_keyed_repositories.py",
     "tests/features/kv/test_versions_and_expiry.py",
     "tests/features/messaging/test_deliveries.py",
     "tests/unit_of_work/test_unit_of_work.py",
 ]
-CONTRACT |= dict.fromkeys(["0.10.1", "0.10.2", "0.10.3", "0.10.4", "0.10.5"], CONTRACT["0.10.0"])
+"""The tests of the release's core behavior. The paths are in the release's commit, not in this checkout."""
 
 
 def test_current_schema_keeps_all_objects_used_by_previous_release(mesh_storage_url: str, release: Release) -> None:
@@ -64,23 +52,21 @@ def test_previous_release_cli_accepts_upgraded_schema(mesh_storage_url: str, rel
 
 
 def test_previous_release_works_with_names_that_are_unique_per_mesh(
-    mesh_storage_url: str, release: Release, head: str, url: str, tmp_path: Path
+    mesh_storage_url: str, release: Release, url: str, tmp_path: Path
 ) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         storage.meshes.add_many([Mesh(name="east"), Mesh(name="west")])
     assert release.run(mesh_storage_url, PROGRAMS / "register_nodes.py") == (0, "nodes_node_name_key\nambiguous\n")
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")[0] == 0
-    schema.downgrade(head, mesh_storage_url, discard=True)
+    schema.downgrade(PREVIOUS_HEAD, mesh_storage_url, discard=True)
     for target in (url, url, mesh_storage_url):  # An empty database, the current schema, and the previous schema.
         backup.restore(server(target), tmp_path / "backup", overwrite=True)
         assert rows(target, "SELECT node_name FROM nodes") == [("gw",), ("gw",)]
 
 
-def test_previous_release_refuses_to_downgrade_unknown_revisions(
-    mesh_storage_url: str, release: Release, head: str
-) -> None:
-    if head == schema.head():  # The release knows every revision so far, so record a later one.
-        execute(mesh_storage_url, f"UPDATE mesh_revision SET version_num = '{int(head) + 1:04}'")
+def test_previous_release_refuses_to_downgrade_unknown_revisions(mesh_storage_url: str, release: Release) -> None:
+    if schema.head() == PREVIOUS_HEAD:  # The release knows every revision so far, so record a later one.
+        execute(mesh_storage_url, f"UPDATE mesh_revision SET version_num = '{int(PREVIOUS_HEAD) + 1:04}'")
     status, said = release.run(mesh_storage_url, "-m", "alembic", "downgrade", "0012")
     assert status != 0
     assert "use a newer mesh_storage" in said
@@ -88,23 +74,9 @@ def test_previous_release_refuses_to_downgrade_unknown_revisions(
         assert storage.health().ok
 
 
-def test_first_release_recognizes_schema_after_downgrade_to_0009(mesh_storage_url: str, tmp_path: Path) -> None:
-    first = taken("d937bce", tmp_path)
-    for _ in range(2):
-        schema.downgrade("0009", mesh_storage_url)
-        status, said = first.run(mesh_storage_url, "-m", "mesh_storage", "schema")
-        assert status == 0, said
-        assert "0009" in said
-        schema.upgrade(mesh_storage_url)
-    with MeshStorage.open(mesh_storage_url) as storage:
-        assert storage.health().ok
-
-
-def test_previous_release_can_migrate_schema_after_downgrade(
-    mesh_storage_url: str, release: Release, head: str
-) -> None:
-    schema.downgrade(head, mesh_storage_url)
-    for revision in ("0012", "0013", head):
+def test_previous_release_can_migrate_schema_after_downgrade(mesh_storage_url: str, release: Release) -> None:
+    schema.downgrade(PREVIOUS_HEAD, mesh_storage_url)
+    for revision in ("0012", "0013", PREVIOUS_HEAD):
         direction = "downgrade" if revision == "0012" else "upgrade"
         assert release.run(mesh_storage_url, "-m", "alembic", direction, revision)[0] == 0
         with psycopg.connect(mesh_storage_url) as connection:
@@ -132,7 +104,7 @@ def test_backup_by_previous_release_includes_newer_columns(
 def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
     mesh_storage_url: str, url: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The release at revision 0022 omits tables that were added later."""
+    """Such a backup is stored data. Only the release at revision 0022 can write one, so it serves as a tool."""
     omitting = taken("846cb47", tmp_path / "release")
     schema.downgrade("0028", mesh_storage_url)
     status, output = omitting.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "incomplete")
@@ -151,7 +123,7 @@ def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
 
 
 def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
-    mesh_storage_url: str, release: Release, head: str, tmp_path: Path
+    mesh_storage_url: str, release: Release, tmp_path: Path
 ) -> None:
     (script,) = re.findall(r"```console\n(previous_python=.*?)```", (DOCS / "rolling.md").read_text(), re.DOTALL)
     python = tmp_path / "previous-python"
@@ -160,18 +132,16 @@ def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
     script = script.replace("previous_python=python", f"previous_python={python}")
     status, output = run("bash", "-euc", script, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, output
-    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(head,)]
+    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(PREVIOUS_HEAD,)]
     assert release.run(mesh_storage_url, "-m", "mesh_storage", "health")[0] == 0
 
 
 @pytest.mark.timeout(600)  # This runs a whole suite.
-def test_previous_release_contract_tests_pass_on_current_schema(
-    mesh_storage_url: str, release: Release, version: str
-) -> None:
+def test_previous_release_contract_tests_pass_on_current_schema(mesh_storage_url: str, release: Release) -> None:
     options = ["-p", "newer_schema", "-p", "no:cacheprovider", "-q", "-m", "not slow", "-k", "sync and not asyncio"]
-    status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *CONTRACT[version])
+    status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *CONTRACT)
     assert status == 0, said
-    assert " passed" in said, f"{version} has no such tests"
+    assert " passed" in said, "the release has no such tests"
 
 
 def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, release):
@@ -182,7 +152,6 @@ def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, r
     assert release.run(mesh_storage_url, PROGRAMS / "consume_until.py", "m-3") == (0, "1\n2\n3\n")
 
 
-@pytest.mark.parametrize("version", ["0.10.5"], indirect=True)
 def test_roles_of_the_previous_release_need_no_new_grant(mesh_storage_databases, release, tmp_path):
     names = {kind: f"{kind}_{os.urandom(4).hex()}" for kind in ("service", "reader")}
     with mesh_storage_databases.fresh(with_schema=False) as url:

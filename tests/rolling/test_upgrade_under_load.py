@@ -9,6 +9,7 @@ import pytest
 
 from mesh_storage import MeshStorage, schema
 from tests.rolling.conftest import PROGRAMS, Release
+from tools.archives import PREVIOUS_HEAD
 
 pytestmark = pytest.mark.heavy
 
@@ -17,7 +18,7 @@ LONGEST_S = 10.0
 
 
 def test_previous_release_writers_keep_working_during_upgrade_and_downgrade(
-    url: str, release: Release, head: str, record_property: Callable[[str, object], None]
+    url: str, release: Release, record_property: Callable[[str, object], None]
 ) -> None:
     """Run this test with `-rP` to see the longest waits."""
     assert release.run(url, "-m", "mesh_storage", "upgrade")[0] == 0
@@ -44,7 +45,7 @@ def test_previous_release_writers_keep_working_during_upgrade_and_downgrade(
         with MeshStorage.open(url) as storage, storage.begin() as uow:
             assert uow.messages.count() > 0
             uow.state.put("of today", b"")
-        longest("downgrade", lambda: schema.downgrade(head, url))
+        longest("downgrade", lambda: schema.downgrade(PREVIOUS_HEAD, url))
         longest("upgrade again", lambda: schema.upgrade(url))
         writers.stdin.close()
         said = writers.stdout.read()

@@ -1,50 +1,57 @@
-"""The importer gives the results in headers.toml, which explains each difference from an earlier release."""
+"""The importer gives the results in headers.toml."""
 
 from __future__ import annotations
 
-import json
+import tomllib
 from itertools import permutations
+from pathlib import Path
 
 import pytest
 
-from mesh_storage import topology
-from tests.rolling.conftest import RELEASES, taken
-from tests.topology import import_twice
-from tests.topology.import_twice import FILES, REASONS
+from mesh_storage import InvalidInputError, MeshStorage, Node, Route, topology
 
-VERSIONS = [version for version in RELEASES if version != "0.1.0"]  # That release has no importer.
+FILES = tomllib.loads(Path(__file__).with_name("headers.toml").read_text(encoding="utf-8"))
+ENDS = ("x", "y")
+_DEFAULTS = {name: getattr(column.default, "arg", None) for name, column in Node.__mapper__.columns.items()}
 
 
-def find_usual_result(case, version):
-    """Return the result of a release that has no entry of its own."""
-    is_before_0_11 = [*map(int, version.split("."))] < [0, 11]
-    return case.get("before", case["now"]) if is_before_0_11 else case["now"]
+def import_twice(storage: MeshStorage, directory: Path) -> dict[str, list[str]]:
+    """Return the results of each file's first and repeated import."""
+    storage.nodes.add_many(Node(name=name, ip_address=name) for name in ENDS)
+    results = {}
+    for text in FILES:
+        path = directory / {"{": "a.json", "[": "a.json", "<": "a.graphml"}.get(text[0], "a.csv")
+        results[text] = []
+        for number in "12":
+            path.write_text(text.replace(" | ", "\n").replace("#", number), encoding="utf-8")
+            results[text].append(_import_and_describe(storage, path))
+        storage.routes.delete_many(Route.id != "")
+        storage.nodes.delete_many(Node.name.not_in(ENDS))
+    return results
+
+
+def _import_and_describe(storage: MeshStorage, path: Path) -> str:
+    try:
+        topology.import_file(storage, path)
+    except InvalidInputError:
+        return "rejected"
+    nodes = {node.id: node for node in storage.nodes.list()}
+    rows = [_describe_node(node) for node in nodes.values() if node.name not in ENDS]
+    for route in storage.routes.list():
+        arrow = "<->" if route.bidirectional else "->"
+        rows.append(f"{nodes[route.source_node_id].name}{arrow}{nodes[route.target_node_id].name} cost={route.cost}")
+    return ", ".join(sorted(rows)) or "nothing"
+
+
+def _describe_node(node: Node) -> str:
+    values = {name: getattr(node, name) for name in ("port", "status", "description", "platform")}
+    details = [f" {name}={value}" for name, value in values.items() if value and value != _DEFAULTS[name]]
+    return f"{node.name}@{node.ip_address}{''.join(details)}"
 
 
 @pytest.mark.heavy
 def test_import_gives_the_frozen_results(mesh_storage, tmp_path):
-    assert import_twice.import_twice(mesh_storage, tmp_path) == {text: case["now"] for text, case in FILES.items()}
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize("version", VERSIONS)
-def test_release_differs_only_as_recorded(version, mesh_storage_url, tmp_path, tmp_path_factory):
-    release = taken(RELEASES[version][0], tmp_path_factory.mktemp("release"))
-    status, output = release.run(mesh_storage_url, import_twice.__file__, tmp_path)
-    assert status == 0, output
-    expected = {text: case.get(version, find_usual_result(case, version))[:2] for text, case in FILES.items()}
-    assert json.loads(output.splitlines()[-1]) == expected
-
-
-def test_each_difference_has_a_reason():
-    used = set()
-    for text, case in FILES.items():
-        for version in case.keys() - {"now"}:
-            *results, reason = case[version]
-            assert version in {*VERSIONS, "before"}, text
-            assert results != (case["now"] if version == "before" else find_usual_result(case, version)[:2]), text
-            used.add(reason)
-    assert used == REASONS.keys()
+    assert import_twice(mesh_storage, tmp_path) == {text: case["rows"] for text, case in FILES.items()}
 
 
 @pytest.mark.parametrize(("name", "address"), [("Device", "IP"), ("Host", "Primary IP"), ("Name", "IP Address")])

@@ -9,7 +9,7 @@ from mesh_storage import CompactedError
 from mesh_storage.backup import client_tools
 from tests.support.helpers import POLL, keys
 from tests.support.processes import eventually
-from tools.archives import RELEASES, extract_commit
+from tools.archives import PREVIOUS_COMMIT, extract_commit
 
 pytestmark = pytest.mark.one_server
 
@@ -73,7 +73,7 @@ def test_both_releases_take_turns_with_one_cursor(mesh_storage, mesh_storage_url
         command = [sys.executable, "-c", RESUME, mesh_storage_url, cursor]
         return subprocess.check_output(command, cwd=tmp_path, text=True).split()
 
-    extract_commit(RELEASES["0.10.5"][0], tmp_path)
+    extract_commit(PREVIOUS_COMMIT, tmp_path)
     (cursor,) = resume_in_previous_release("0")
     mesh_storage.state.put("a", b"")
     batch = mesh_storage.changes.since(cursor, ["state"])

@@ -45,7 +45,7 @@ def test_calls_with_a_prefix_leave_other_keys_alone(storage):
     ],
 )
 def test_overlapping_replacements_do_not_interleave(storage, raw, first, second, isolation):
-    """Without a prefix, the call takes the same lock as in 0.6.0."""
+    """Without a prefix, the call takes the lock that the previous release also takes."""
     with ThreadPoolExecutor(1) as threads, storage.begin() as uow:
         uow.routing_table.replace_all({"a/b/first": 1}, prefix=first)
         later = threads.submit(

@@ -19,9 +19,10 @@ from mesh_storage._postgres.embedded import server
 from mesh_storage._postgres.embedded.server import EmbeddedServer
 from mesh_storage._util import platforms
 from tests.postgres.embedded.processes import HOLD, places, postmaster, processes_that_name, supervisor
-from tests.rolling.conftest import COMMIT, taken
+from tests.rolling.conftest import taken
 from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT, eventually, is_running, python
+from tools.archives import PREVIOUS_COMMIT
 
 LIKE_MACOS = [sys.executable, str(Path(__file__).with_name("like_macos.py"))]
 needs_ps = pytest.mark.skipif(not Path("/bin/ps").exists(), reason="the imitation of macOS needs ps")
@@ -95,7 +96,7 @@ def test_killed_supervisor_is_replaced_on_macos(tmp_path: Path, parent: str) -> 
 def test_killed_supervisor_of_previous_release_is_replaced_on_macos(tmp_path: Path) -> None:
     home = tmp_path / "mesh"
     url = f"embedded:{home}"
-    with taken(COMMIT, tmp_path / "release").start(url, "-c", HOLD, url) as holder:
+    with taken(PREVIOUS_COMMIT, tmp_path / "release").start(url, "-c", HOLD, url) as holder:
         places(holder)
         orphan = kill_supervisor(home)
         with hold_like_macos(home):

@@ -15,14 +15,9 @@ from alembic.migration import MigrationContext
 
 from mesh_storage.models import Base
 
-REPLACED = {"nodes_node_name_key", "nodes_mesh_id_node_name_idx"}
-"""Version 0.1.0 declares the first constraint but works without it. The second index now has the first name."""
 
-
-def is_used(item: Any, name: str | None, kind: str, reflected: bool, compared: Any) -> bool:
+def is_used(item: Any, _name: str | None, kind: str, reflected: bool, compared: Any) -> bool:
     """Exclude objects that are not in the models, and indexes that cannot be compared."""
-    if name in REPLACED:
-        return False
     if kind == "index" and item.info.get("not_reflected"):
         return False
     return not reflected or compared is not None
