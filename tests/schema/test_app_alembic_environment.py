@@ -334,7 +334,8 @@ def test_concurrent_upgrades_migrate_old_version_table_safely(url: str, theirs: 
     schema.upgrade(url, "0004")
     to_former(url, *theirs)
     with ThreadPoolExecutor(4) as threads:
-        commands = [threads.submit(run_alembic, url, "upgrade", "head") for _ in range(2)]
+        upgrade = [sys.executable, "-m", "alembic", "upgrade", "head"]
+        commands = [threads.submit(subprocess.run, upgrade, cwd=ROOT, check=True) for _ in range(2)]
         calls = [threads.submit(schema.upgrade, url) for _ in range(2)]
         for each in (*commands, *calls):
             each.result(120)
