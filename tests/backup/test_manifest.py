@@ -26,7 +26,6 @@ CLEAN = Manifest(
     size=1 << 40,
     rows=dict.fromkeys([*table_names.SINCE, table_names.VERSION_TABLE], 3),
     definitions={"public.ulid": "CREATE DOMAIN ulid AS text CHECK (VALUE ~ '\\\\d\t𐍈')"},
-    references={},
 )
 
 Made = tuple[Path, Manifest]
