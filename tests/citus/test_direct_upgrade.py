@@ -95,7 +95,7 @@ def test_results_move_only_with_distribute_and_return_with_a_downgrade(new_clust
             assert storage.health().unmoved_results
             with running(lambda name, _: sent.append(answer(storage, name)), [unique() for _ in range(3)]):
                 (change,) = schema.distribute(owner_url).changes
-            assert "0.3.0" in change
+            assert "revision 0036" in change
             assert not storage.health().unmoved_results
             storage.messages.send_many(message("new") for _ in range(100))
             deliveries = storage.messages.claim("new", limit=100)

@@ -253,7 +253,7 @@ class NodeListing(Listing[M]):
         return super().rows(limit, for_update, offset=offset, is_ordered=is_ordered)
 
     def after(self, cursor: str) -> KeysetPosition:
-        """Decode a pagination cursor into a sort key. Cursors from earlier releases are also accepted."""
+        """Decode a pagination cursor into a sort key. Cursors that mark only the sort order are also accepted."""
         position = pagination.decode(cursor)
         mark = blake2s(self._order.encode(), digest_size=6).hexdigest()
         match self._named, position:
@@ -270,7 +270,7 @@ class NodeListing(Listing[M]):
     def _accepted_marks(self, place: KeysetPosition) -> list[str]:
         """Return the checksums that a valid cursor may have.
 
-        The second checksum matches the cursors that `uow.repository` returned for a node class in earlier releases.
+        The second checksum matches the stored cursors of a plain model listing, which has no node filters.
         """
         return [self._mark(place), self._mark(place, self._unfiltered_order)]
 

@@ -50,7 +50,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     """The repository of the routing table."""
 
     _statements = ROUTING_TABLE
-    _uses_database_collation = True  # The cursors of earlier releases refer to that order.
+    _uses_database_collation = True  # Stored cursors refer to that order.
 
     @autocommits
     async def put(self, destination: str, route: JSON) -> RoutingEntry:

@@ -64,7 +64,7 @@ def read(text: str, file: Topology, options: Options) -> Iterator[Table]:
     layout = Layout.NODE_LINK if is_graph else Layout.INVENTORY if is_foreign else Layout.PLAIN
     layouts = {"nodes": Layout.NODE_LINK} if is_foreign and "routes" in keys else {}
     layouts |= {"nodes": Layout.KEYED} if isinstance(document.get(keys.get("nodes", "")), dict) else {}
-    # Under other keys, earlier releases used the ids, and may have stored them as the names of nodes.
+    # Under other keys, links refer to ids, which an earlier import may have stored as the names of nodes.
     by_name = keys.get("routes", "").lower() in _RESULTS and not options.has_several_files
     kinds: dict[str, Kind] = {key: kind for kind, key in keys.items()}
     kinds.update(further)

@@ -114,7 +114,7 @@ def send_stored(*, keyed: bool) -> Statement:
 
 
 MAY_RECORD_RECEIVERS = statement("SELECT has_column_privilege('mesh_messages', 'mesh_receivers_digest', 'UPDATE')")
-"""Revision 0041 grants this privilege, but `mesh-storage roles` of an earlier release revokes it again."""
+"""Revision 0041 grants this privilege, but `mesh-storage roles` of the previous release revokes it again."""
 RECORD_RECEIVERS = statement(
     f"""
     UPDATE mesh_messages SET mesh_receivers_digest = :receivers_digest WHERE ctid = ({find_message("ctid", ":id")})
@@ -127,7 +127,7 @@ KNOWN_RECEIVERS = statement(
     UNION ALL SELECT message_id, receiver FROM mesh_outcomes WHERE message_id = ANY(:id)
     """
 )
-"""Selects the receivers that still have a delivery or a result. Earlier releases leave no other record of them."""
+"""Selects the receivers that still have a delivery or a result. A send without a digest has no other record."""
 
 
 _STORE_MANY = f"stored AS ({insert_messages(queued=True).render_select(GIVEN_MESSAGES, *CHECKS)})"

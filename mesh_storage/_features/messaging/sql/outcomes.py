@@ -1,6 +1,6 @@
 """SQL statements that store and list outcomes of deliveries that expired or were acknowledged with a result.
 
-A distributed database stores an outcome in its receiver's shard. If version 0.3.0 or earlier distributed it, outcomes
+A distributed database stores an outcome in its receiver's shard. If it was distributed before revision 0036, outcomes
 stay on the coordinator until `distribute` runs again, so the statements for Citus work with both layouts.
 """
 
