@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from mesh_storage import ClosedError, MeshStorage, Node, Route, RoutingEntry
+from mesh_storage import ClosedError, MeshStorage, MeshStorageError, Node, Route, RoutingEntry
 from tests.support import both_apis
 from tests.support.both_apis import Open, without_pooler
 from tests.support.helpers import END_OTHER_SESSIONS, POLL, Raw, refused
@@ -252,14 +252,16 @@ def test_mirror_wait_raises_closed_error_when_storage_is_closed(open_storage: Op
 
 
 @without_pooler
-def test_large_mirror_loads_without_a_temporary_directory(storage, monkeypatch, tmp_path):
+def test_large_mirror_asks_for_a_temporary_directory(storage, monkeypatch, tmp_path):
     values = {f"key-{number}": b"%4000d" % number for number in range(MANY)}
     storage.state.put_many(values)
     with monkeypatch.context() as read_only:
         read_only.setattr(tempfile, "tempdir", None)
         read_only.setattr(tempfile, "_candidate_tempdir_list", lambda: [str(tmp_path / "missing")])
-        with storage.mirror("state") as mirror:
-            assert {key: entry.value for key, entry in mirror.items()} == values
+        with pytest.raises(MeshStorageError, match="set TMPDIR"), storage.mirror("state"):
+            pass
+    with storage.mirror("state") as mirror:
+        assert {key: entry.value for key, entry in mirror.items()} == values
 
 
 @without_pooler
