@@ -85,8 +85,9 @@ class OutdatedObjects:
     def _keep_assignments(self, entities: Iterable[Any]) -> None:
         """Make a flush write the values that equal those from before the last commit, which the row may have lost."""
         for state in self.columns.intersection(map(instance_state, entities)):
-            columns = preparer_of(model_of(state.class_)).columns
-            for name in (columns.writable - columns.kept) & originals_of(state).keys() & state.dict.keys():
+            model = model_of(state.class_)
+            columns = preparer_of(model).columns
+            for name in columns.writable.difference(model.keys) & originals_of(state).keys() & state.dict.keys():
                 if name != columns.version and not state.attrs[name].history.has_changes():
                     flag_modified(state.obj(), name)
 
