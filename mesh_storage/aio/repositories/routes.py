@@ -59,4 +59,4 @@ class AsyncRouteRepository(AsyncModelRepository[RouteT]):
             return Listing(self._model, [matches], None, is_paged=False)
 
         query = _select_routes(self._model, direction, has_target="b" in ends)
-        return await self._path().look_up(query.bound(ends), build_listing, (), None)
+        return await self._choose_reader().look_up(query.bound(ends), build_listing, (), None)
