@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 RELEASE_LIMIT = 1.03
-MODEL_LIMIT = 2.3
-"""The limit for adding 1,000 application objects, relative to 1,000 nodes."""
 
 
 class Cost(NamedTuple):
@@ -65,6 +63,8 @@ CPU_LIMITS = {
     ("get and update", "unit of work"): CpuLimit(1.1, SESSION),
     ("get and update", "run"): CpuLimit(1.1, UNPROTECTED),
     ("add_many of 1,000", "unit of work"): CpuLimit(0.3, SESSION),
+    # The flush does the work of a Session. Validation and the snapshots for a rollback add two thirds.
+    ("add_many of 1,000 sites", "unit of work"): CpuLimit(1.8, SESSION),
     ("add", "direct"): CpuLimit(0.6, SESSION),
     ("put", "direct"): CpuLimit(2, CPU_RELEASE),
     ("get", "direct"): CpuLimit(1.1, CPU_RELEASE),
@@ -92,8 +92,7 @@ def find_regressions(ours: Costs, release: Costs) -> Iterator[str]:
 def find_misses(ours: Costs, pool: Costs) -> Iterator[str]:
     """Describe each call of the sync API that executes too many instructions relative to its baseline."""
     for name, cost in ours.items():
-        limit, label, baseline = TARGETS[name].relative_to_pool, "the psycopg pool", pool.get(name)
-        if name == "add 1,000 devices":
-            limit, label, baseline = MODEL_LIMIT, "1,000 nodes", ours.get("add 1,000 nodes")
+        limit = TARGETS[name].relative_to_pool
+        baseline = pool.get(name)
         if limit and baseline and (ratio := cost.instructions / baseline.instructions) > limit:
-            yield f"{name} takes {ratio:.3f} times the instructions of {label}, but the limit is {limit}"
+            yield f"{name} takes {ratio:.3f} times the instructions of the psycopg pool, but the limit is {limit}"
