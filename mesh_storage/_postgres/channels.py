@@ -68,12 +68,17 @@ def find_write_channels(sql: str) -> Channels:
 
 
 @lru_cache(maxsize=512)
-def build_notification(channels: Channels) -> bytes:
-    """Return one statement that notifies all channels."""
+def build_notification(channels: Channels, durability: str = "strict") -> bytes:
+    """Return one statement that notifies all channels.
+
+    Another application's NOTIFY holds the server-wide lock while its commit waits for a standby. A strict commit has to
+    wait for that standby anyway, but a relaxed one gives up its notification.
+    """
     names = ",".join(sorted(channels)).encode()
-    if len(channels) == 1:  # This form needs no plan.
+    if len(channels) == 1 and durability == "strict":  # This form needs no plan.
         return b"NOTIFY " + names
-    return b"SELECT count(pg_notify(name, '')) FROM unnest(CAST('{%b}' AS text[])) AS name" % names
+    limit = b"" if durability == "strict" else b", set_config('lock_timeout', '100', true)"
+    return b"SELECT count(pg_notify(name, ''))%b FROM unnest(CAST('{%b}' AS text[])) AS name" % (limit, names)
 
 
 def _choose_table_channel(table: str) -> str:

@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Self
 from weakref import WeakMethod, ref
 
-from mesh_storage._features.kv.lease_timer import LeaseTerm
+from mesh_storage._features.kv.lease_timer import CampaignStoppedError, LeaseTerm
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.channels import LEASES
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
@@ -35,10 +35,6 @@ _POLL_S = 0.25
 """Maximum seconds between acquisition attempts, for a release that was not announced."""
 _MAX_ATTEMPT_S = 5.0
 _MIN_ATTEMPT_S = 1.0
-
-
-class CampaignStoppedError(Exception):
-    """Tells `lead` that it was stopped while it waited for the lease."""
 
 
 class AsyncLease:
@@ -162,7 +158,7 @@ class AsyncLease:
             try:
                 if is_notified or await waiter.should_query():
                     releases.event.clear()
-                    async with self._pool.limit_waiters(_MIN_ATTEMPT_S):
+                    async with self._pool.limit_waiters("leases"):
                         present = await self._attempt(end)
                     if present is None:
                         return

@@ -18,6 +18,7 @@ from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for_event
 from mesh_storage.aio._loops.feed import Reading
 from mesh_storage.aio._loops.watch import AsyncWatch
+from mesh_storage.aio._postgres.pool import WaitersBusyError
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.models import ConfigEntry, StateEntry
 
@@ -153,7 +154,7 @@ class AsyncMirror(Mirrored):
                 self._watch.follower.cursor = None
                 return
             except MeshStorageError as error:
-                pause = self._outage.pause(error)
+                pause = 0.0 if isinstance(error, WaitersBusyError) else self._outage.pause(error)
                 self._publish({}, None, has_changed=False)
                 await self._watch.sleep(self._limit_delay(pause))
                 return

@@ -10,6 +10,10 @@ from mesh_storage._util.fork_safety import Process
 from mesh_storage.errors import ConflictError
 
 
+class CampaignStoppedError(Exception):
+    """Ends `lead` after its `stop`. It is no `MeshStorageError`, so that the retry loops of `work` let it pass."""
+
+
 class LeaseTerm:
     """The client-side state of one acquisition of a lease. No method performs I/O, and any thread may read it.
 

@@ -25,13 +25,15 @@ from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import Process
 from mesh_storage.aio._concurrency.primitives import for_other_threads, wait_for_event
 from mesh_storage.aio._loops.waiter import AsyncWaiter, Pacing
-from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
 from mesh_storage.errors import MeshStorageError
 
 logger = logging.getLogger("mesh_storage")
 
-POLLING = TransactionOptions(read_only=True, overflow=True)
+_POLLING = TransactionOptions(read_only=True, overflow=True)
+_LOCK_TIMEOUT_MS = 500
 _LONGEST_PAUSE_S = 0.01
 _PAUSE_PER_READER_S = 0.002
 """Watches that read for themselves are woken for at most 500 queries per second, or once per poll."""
@@ -63,6 +65,15 @@ class AsyncFollower:
         self.wake_seen: object = None
         """The feed's latest wake when the last query for this watch began."""
         self.had_changes = False
+        self.is_impatient = False
+        """Whether the watch has a `stop` event or a lease, which it cannot check while its query waits for a lock."""
+
+    async def acquire(self, pool: AsyncPool) -> AsyncTransaction:
+        """Return a transaction for one query of this watch."""
+        transaction = await pool.acquire(_POLLING)
+        if self.is_impatient:
+            transaction.limit_lock_waits(_LOCK_TIMEOUT_MS)
+        return transaction
 
     def advance(self, reading: Reading) -> None:
         self.cursor = reading.cursor
@@ -115,7 +126,7 @@ class AsyncFeed:
                 own.signal.clear()
                 with self._lock:
                     self._driver = self._driver or own
-                pause = await self._drive() if self._driver is own else check
+                pause = await self._drive(own) if self._driver is own else check
                 if pause > 0 and not own.is_woken:
                     await wait_for_event(own.signal, min(pause, check, until - clock.now()))
         finally:
@@ -143,7 +154,7 @@ class AsyncFeed:
         if (driver := self._driver) is not None:
             driver.signal.set()
 
-    async def _drive(self) -> float:
+    async def _drive(self, driver: AsyncFollower) -> float:
         """Take the next step for all waiting watches, and return the seconds until the following one."""
         if not self._waiter.next_delay:
             await self._poll()
@@ -157,12 +168,17 @@ class AsyncFeed:
             return 0.0
         self._pacing.note_query()
         if len(outdated) > 1 and self._pool.listeners.are_shareable():
-            await self._read_for([follower for follower in outdated if not follower.reader.visible.is_filtered], wake)
+            try:
+                await self._read_for(driver, outdated, wake)
+            except WaitersBusyError:
+                return 0.0
+            except MeshStorageError as error:
+                logger.debug("the shared query for changes failed", exc_info=error)
         with self._lock:
             alone = [follower for follower in outdated if follower.wake_seen is not wake and follower in self._waiting]
             for follower in alone:
                 self._wake(follower)
-            if self._driver not in self._leaving:
+            if driver not in self._leaving:
                 self._signal_next()
         self._resume_at = clock.now() + min(self._interval, _PAUSE_PER_READER_S * (len(alone) - 1))
         return 0.0
@@ -180,20 +196,20 @@ class AsyncFeed:
                 if follower.wake_seen is self._last_wake:
                     follower.seen_at = max(follower.seen_at or 0.0, self._waiter.polled_at)
 
-    async def _read_for(self, followers: list[AsyncFollower], wake: object) -> None:
+    async def _read_for(self, driver: AsyncFollower, followers: list[AsyncFollower], wake: object) -> None:
         """Try to read for several watches. Wake those that have changes, and advance the cursors of the others."""
-        cursors = {follower: follower.cursor for follower in followers if follower.cursor is not None}
+        cursors = {
+            follower: follower.cursor
+            for follower in followers
+            if follower.cursor is not None and not follower.reader.visible.is_filtered
+        }
         if len(cursors) < 2:  # noqa: PLR2004
             return
         started = clock.now()
         reader = next(iter(cursors)).reader
         positions = [(cursor, follower.reader.prefix) for follower, cursor in cursors.items()]
-        try:
-            async with self._pool.limit_waiters(), await self._pool.acquire(POLLING) as transaction:
-                shared = await reader.read_for_many(transaction, positions)
-        except MeshStorageError as error:
-            logger.debug("the shared query for changes failed", exc_info=error)
-            return
+        async with self._pool.limit_waiters("watches"), await driver.acquire(self._pool) as transaction:
+            shared = await reader.read_for_many(transaction, positions)
         if shared is None:
             return
         query, parts = shared

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+from mesh_storage._features.kv.lease_timer import CampaignStoppedError
 from mesh_storage._features.messaging.consumer_options import Stop, check_stop
 from mesh_storage._util.callbacks import check_arguments, check_done
 from mesh_storage._util.durations import Duration
@@ -13,7 +14,7 @@ from mesh_storage.aio._concurrency.callbacks import call_work, check_work
 from mesh_storage.aio._concurrency.primitives import run_cancellable
 from mesh_storage.aio._loops.waiter import STOP_CHECK_S
 from mesh_storage.aio._postgres.pool import AsyncPool
-from mesh_storage.aio.lease import AsyncLease, CampaignStoppedError
+from mesh_storage.aio.lease import AsyncLease
 from mesh_storage.errors import ClosedError, InvalidInputError, MeshStorageError
 
 
@@ -81,8 +82,8 @@ class AsyncLeader:
                 raise
             return error
         except ExceptionGroup as group:  # A task group wraps the errors of its tasks.
-            _, others = group.split(MeshStorageError)
+            _, others = group.split((MeshStorageError, CampaignStoppedError))
             if others is not None:
                 raise
-            return group
+            return group.subgroup(MeshStorageError)
         return None

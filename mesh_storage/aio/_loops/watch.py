@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Iterator
 from mesh_storage._features.changefeed.cursor import BEGINNING, Cursor, decode
 from mesh_storage._features.changefeed.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage._features.changefeed.types import Batch, Watchable, name_of
-from mesh_storage._features.kv.lease_timer import LeaseTerm, get_held_leases
+from mesh_storage._features.kv.lease_timer import CampaignStoppedError, LeaseTerm, get_held_leases
 from mesh_storage._features.messaging.consumer_options import Stop, check_stop
 from mesh_storage._postgres.channels import choose_watch_channels
 from mesh_storage._postgres.spool import Spool
@@ -15,9 +15,9 @@ from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.outage import track_watch
 from mesh_storage._util import clock
 from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
-from mesh_storage.aio._loops.feed import POLLING, AsyncFeed, AsyncFollower, Reading
+from mesh_storage.aio._loops.feed import AsyncFeed, AsyncFollower, Reading
 from mesh_storage.aio._loops.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening
-from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
 
@@ -68,6 +68,9 @@ class AsyncWatch:
 
     async def _iterate(self) -> AsyncGenerator[Batch, None]:
         self._leases += get_held_leases()
+        if any(term.is_stopping for term in self._leases):  # A loop that restarts its watch would never end.
+            raise CampaignStoppedError
+        self.follower.is_impatient = self._stop is not None or bool(self._leases)
         outage = track_watch()
         bookmark = clock.now() + _BOOKMARK_S
         self.follower.seen_at = clock.now()
@@ -79,7 +82,7 @@ class AsyncWatch:
                     except ClosedError:
                         return
                     except MeshStorageError as error:
-                        await self.sleep(outage.pause(error))
+                        await self.sleep(0.0 if isinstance(error, WaitersBusyError) else outage.pause(error))
                         continue
                     outage.over()
                     if not len(spool) and (self.follower.cursor is None or clock.now() >= bookmark):
@@ -128,7 +131,7 @@ class AsyncWatch:
             reading, rows = received
             spool.append(rows)
             return reading
-        async with self._pool.limit_waiters():
+        async with self._pool.limit_waiters("watches"):
             if self._feed is not None:
                 self._feed.begin_read(follower)
             started = clock.now()
@@ -154,7 +157,7 @@ class AsyncWatch:
     async def _query(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
         """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
         since = self.follower.cursor
-        async with await self._pool.acquire(POLLING) as transaction:
+        async with await self.follower.acquire(self._pool) as transaction:
             query, now, rows = await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
         # Write all rows of a large batch to the spool before returning. The transaction can then end before the caller
         # starts to process the batch.
@@ -167,7 +170,7 @@ class AsyncWatch:
 
     @property
     def _check_interval(self) -> float:
-        return _CLOSE_CHECK_S if self._stop is None and not self._leases else STOP_CHECK_S
+        return STOP_CHECK_S if self.follower.is_impatient else _CLOSE_CHECK_S
 
     def _is_stopped(self) -> bool:
         is_set = self._stop is not None and self._stop.is_set()

@@ -4,7 +4,7 @@ import queue
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
 
 import psycopg
@@ -14,7 +14,14 @@ from alembic.operations import Operations
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from mesh_storage import ConflictError, InvalidInputError, StorageTimeoutError, UnavailableError, schema
+from mesh_storage import (
+    ConflictError,
+    InvalidInputError,
+    MeshStorageError,
+    StorageTimeoutError,
+    UnavailableError,
+    schema,
+)
 from mesh_storage.testing.factories import MeshFactory, NodeFactory
 from tests.support import notifications
 from tests.support.both_apis import without_pooler
@@ -252,7 +259,7 @@ def test_watches_and_lease_waiters_open_few_connections_beyond_the_pool(open_sto
         raw.execute("SELECT pg_current_xact_id()")
         for waiting in [threads.submit(wait_for_lease) for _ in range(20)]:
             waiting.result()
-        assert eventually(lambda: raw.execute(sessions).fetchone()[0] <= 1 + 5)
+        assert eventually(lambda: raw.execute(sessions).fetchone()[0] <= 1 + 6)
 
 
 @without_pooler
@@ -311,3 +318,40 @@ def test_watch_ignores_an_abandoned_lease_of_a_closed_storage(url):
     assert eventually(lambda: not lease.held)
     with opened(url) as storage:
         assert next(storage.watch("routes")).changes == []
+
+
+@pytest.mark.one_server
+@without_pooler
+def test_watches_of_a_locked_table_can_stop_and_do_not_prevent_an_election(open_storage, url, raw):
+    stop = threading.Event()
+    blocked = (
+        "SELECT count(*) >= 3 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'"
+    )
+    with (
+        open_storage(url, pool_size=1, lock_timeout=600) as storage,
+        ThreadPoolExecutor(8) as threads,
+        psycopg.connect(url) as blocker,
+    ):
+        blocker.execute("LOCK TABLE nodes")
+        watches = [threads.submit(list, storage.watch("nodes", stop=stop)) for _ in range(8)]
+        try:
+            assert eventually(lambda: raw.execute(blocked).fetchone()[0])
+            with storage.lease("leader", b"me", ttl=60, wait=SOON) as lease:
+                assert lease.held
+        finally:
+            stop.set()
+        assert [watch.result(SOON) for watch in watches] == [[]] * 8
+
+
+def test_stopped_leader_ends_a_loop_that_restarts_its_watch(writer):
+    stop = threading.Event()
+
+    def work(_lease):
+        for _ in range(100):
+            with suppress(MeshStorageError):
+                for _ in writer.watch("nodes"):
+                    stop.set()
+        pytest.fail("the loop was not ended")
+
+    writer.lead("leader", b"me", work, ttl=60, stop=stop)
+    assert writer.state.find("leader") is None
