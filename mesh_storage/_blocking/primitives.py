@@ -23,6 +23,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _SLICE_S = 0.1
+IS_CANCELLABLE = False
 
 
 def current_caller() -> object:

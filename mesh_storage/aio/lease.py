@@ -22,7 +22,7 @@ from mesh_storage._util.clock import now
 from mesh_storage._util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, uninterrupted
 from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.aio._loops.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter
+from mesh_storage.aio._loops.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter, yield_to_leader
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError, StorageTimeoutError
 from mesh_storage.models import StateEntry
@@ -112,6 +112,7 @@ class AsyncLease:
             if (left := end - now()) <= 0:
                 return False
             await asyncio.sleep(min(STOP_CHECK_S, term.left, left))
+        await yield_to_leader(term)
         return True
 
     def fence(self, storage: object) -> Fence:
@@ -120,7 +121,7 @@ class AsyncLease:
             raise InvalidInputError(
                 "the lease belongs to another storage: acquire it with this storage's lease()", field="lease"
             )
-        return Fence(self._name, self.token)
+        return Fence(self._name, self.token, self.term.note_refused_commit)
 
     async def __aenter__(self) -> Self:
         """Acquire the lease and start renewing it in the background."""

@@ -55,9 +55,14 @@ class LeaseTerm:
         """
         return self._is_stopping is not None and not self.process.is_inherited and self._is_stopping()
 
+    @property
+    def is_ending_work(self) -> bool:
+        """Whether the term belongs to `lead`, which has a reason to end its `work`."""
+        return self._is_stopping is not None and self.is_in_block() and (self.is_lost or self.is_stopping)
+
     def raise_if_lost(self) -> None:
         if self.is_lost:
-            raise ConflictError(f"the lease {self._name!r} was lost; leave its block, and acquire it again")
+            raise ConflictError(f"the lease {self._name!r} was lost; stop its work, and acquire it again")
 
     def renew(self, asked: float) -> None:
         """Restart the timer from `asked`, the time of the renewal request. An expired lease stays expired."""
@@ -67,6 +72,10 @@ class LeaseTerm:
     def lose(self) -> None:
         self._is_released = False
         self.over = True
+
+    def note_refused_commit(self) -> None:
+        if not self.over:  # A commit after the release does not turn that release into a loss.
+            self.lose()
 
     def release(self) -> None:
         """End the term. A lease that has already expired still counts as lost."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime
 from typing import NamedTuple
 
@@ -16,6 +17,8 @@ class Fence(NamedTuple):
 
     name: str
     token: int
+    on_loss: Callable[[], None]
+    """Tells the holder that a commit has found the lease lost, which its next renewal would notice only later."""
     confirmed_until: datetime | None = None
     """The expiry time that another connection has just read, for a transaction whose snapshot may predate a renewal."""
 
@@ -49,7 +52,7 @@ class Fence(NamedTuple):
         if present.version == self.token:
             return None
         return ConflictError(
-            f"the lease {self.name!r} now has another holder; see `holder`",
+            f"the lease {self.name!r} now has another holder; see this error's `holder` attribute",
             actual=present.version,
             holder=present.value,
         )

@@ -24,6 +24,8 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _TICK_S = 0.01
+IS_CANCELLABLE = True
+"""Whether a caller can be cancelled, as a task can and a thread cannot."""
 
 running_loop = asyncio.get_running_loop
 current_owner: Callable[[], object] = asyncio.current_task

@@ -16,7 +16,7 @@ from mesh_storage._postgres.transaction.outage import track_watch
 from mesh_storage._util import clock
 from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
 from mesh_storage.aio._loops.feed import AsyncFeed, AsyncFollower, Reading
-from mesh_storage.aio._loops.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening
+from mesh_storage.aio._loops.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening, yield_to_leader
 from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
 from mesh_storage.aio.repositories.changes import AsyncChangeReader
 from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
@@ -69,13 +69,14 @@ class AsyncWatch:
     async def _iterate(self) -> AsyncGenerator[Batch, None]:
         self._leases += get_held_leases()
         if any(term.is_stopping for term in self._leases):  # A loop that restarts its watch would never end.
+            await yield_to_leader(*self._leases)
             raise CampaignStoppedError
         self.follower.is_impatient = self._stop is not None or bool(self._leases)
         outage = track_watch()
         bookmark = clock.now() + _BOOKMARK_S
         self.follower.seen_at = clock.now()
         try:
-            while self._may_continue():
+            while await self._may_continue():
                 with Spool() as spool:
                     try:
                         reading = await self.read(spool)
@@ -90,7 +91,7 @@ class AsyncWatch:
                     if len(spool):
                         bookmark = clock.now() + _BOOKMARK_S
                     for batch in self.parts(reading, spool):
-                        if not self._may_continue():
+                        if not await self._may_continue():
                             return
                         yield batch
                 await self.wait(bookmark)
@@ -179,8 +180,11 @@ class AsyncWatch:
     def _should_end(self) -> bool:
         return self._pool.closed or self._is_stopped() or any(term.is_lost for term in self._leases)
 
-    def _may_continue(self) -> bool:
+    async def _may_continue(self) -> bool:
         """Return False after a stop request, and raise `ConflictError` if a lease was lost."""
+        if not self._should_end():
+            return True
+        await yield_to_leader(*self._leases)
         if self._is_stopped():
             return False
         for term in self._leases:

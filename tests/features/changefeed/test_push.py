@@ -92,6 +92,7 @@ def commit_with_position(storage, _node):
         uow.state.put("key", b"value")
 
 
+UPDATE_IN_QUERY = text("WITH changed AS (UPDATE nodes SET port = 1 RETURNING 1) SELECT count(*) FROM changed")
 WRITES = {
     "direct": ("state", lambda storage, _: storage.state.put("key", b"value")),
     "relaxed": ("state", lambda storage, _: storage.run(lambda uow: uow.state.put("a", b""), durability="relaxed")),
@@ -102,6 +103,7 @@ WRITES = {
     "edit": ("nodes", edit_node),
     "cascade": ("nodes", lambda storage, node: storage.meshes.delete(node.mesh_id)),
     "sql": ("nodes", lambda storage, _: storage.run(lambda uow: uow.session.execute(text("update NODES set port=1")))),
+    "cte": ("nodes", lambda storage, _: storage.run(lambda uow: uow.session.execute(UPDATE_IN_QUERY))),
     "recovery": ("node_states", lambda storage, node: storage.node_states.merge(node.id, {"load": 1})),
 }
 

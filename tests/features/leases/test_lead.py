@@ -9,8 +9,17 @@ from contextlib import contextmanager, nullcontext, suppress
 from contextvars import copy_context
 
 import pytest
+from sqlalchemy import text
 
-from mesh_storage import ClosedError, ConflictError, MeshStorage, MeshStorageError, SerializationError, UnavailableError
+from mesh_storage import (
+    ClosedError,
+    ConflictError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    SerializationError,
+    UnavailableError,
+)
 from mesh_storage._features.kv.lease_timer import HELD_LEASES, get_held_leases
 from mesh_storage.aio import AsyncMeshStorage
 from tests.support import both_apis, reusable_database
@@ -477,3 +486,51 @@ def test_held_leases_omit_a_lost_lease_whose_block_was_left_in_another_context(m
 def test_forked_child_has_not_lost_the_lease_of_its_parent(mesh_storage):
     with mesh_storage.lease("leader", b"a", ttl=HOUR) as lease:
         assert holds_in_a_child(lambda: lease.wait_lost() and not lease.term.is_lost)
+
+
+@pytest.mark.usefixtures("frequent_renewals")
+@pytest.mark.parametrize("wait", ["watch", "wait_lost"])
+@pytest.mark.parametrize("reason", ["stop", "loss"])
+def test_async_work_is_cancelled_before_its_cleanup(mesh_storage_url, raw, wait, reason):
+    steps = []
+
+    async def lead():
+        stop = asyncio.Event()
+
+        async def work(lease):
+            stop.set() if reason == "stop" else raw.execute("DELETE FROM mesh_state")
+            try:
+                await lease.wait_lost() if wait == "wait_lost" else [_ async for _ in storage.watch("nodes")]
+            except asyncio.CancelledError:
+                steps.append("cancelled")
+                raise
+            finally:
+                await asyncio.sleep(0.15)
+                steps.append("cleaned up")
+                stop.set()
+
+        async with AsyncMeshStorage.open(mesh_storage_url) as storage:
+            await storage.lead("leader", b"a", work, ttl=HOUR, stop=stop)
+
+    asyncio.run(lead())
+    assert steps == ["cancelled", "cleaned up"]
+
+
+def test_refused_commit_ends_the_lease(storage, raw):
+    with storage.lease("leader", b"a", ttl=HOUR) as lease:
+        raw.execute("DELETE FROM mesh_state")
+        with pytest.raises(ConflictError), storage.begin(lease=unwrapped(lease)) as uow:
+            uow.state.put("plan", b"")
+        assert (lease.held, lease.wait_lost(0)) == (False, True)
+
+
+@pytest.mark.parametrize("commit", [lambda it: it.connection().commit(), lambda it: it.execute(text("COMMIT"))])
+def test_commit_of_the_connection_cannot_bypass_the_lease(mesh_storage_url, commit):
+    def work(uow):
+        uow.state.put("plan", b"")
+        commit(uow.session)
+
+    with MeshStorage.open(mesh_storage_url) as storage, storage.lease("leader", b"a", ttl=HOUR) as lease:
+        with pytest.raises(InvalidInputError, match="would not check the lease"):
+            storage.run(work, lease=lease)
+        assert storage.state.find("plan") is None
