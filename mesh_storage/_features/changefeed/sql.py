@@ -8,6 +8,7 @@ The triggers in `schema/triggers/` write the change log.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from copy import deepcopy
 from functools import cache, cached_property
 from operator import itemgetter
 from typing import Any
@@ -101,8 +102,14 @@ class ChangeQuery:
             _, key, _ = _get_change(row)
             for prefix in by_prefix.keys() & {key[:length] for length in lengths}:
                 by_prefix[prefix].append(row)
+        # Only the library's own columns are sure to have immutable values, which several watches can share.
+        is_immutable = self._binary and not self._lost
+        parts = {
+            (since, prefix): [row for row in by_prefix[prefix] if not all(map(since.covers, row[-1]))]
+            for since, prefix in {*positions}
+        }
         return [
-            (following[since], [row for row in by_prefix[prefix] if not all(map(since.covers, row[-1]))])
+            (following[since], parts[since, prefix] if is_immutable else deepcopy(parts[since, prefix]))
             for since, prefix in positions
         ]
 

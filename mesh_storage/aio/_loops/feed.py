@@ -23,7 +23,7 @@ from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import Process
-from mesh_storage.aio._concurrency.primitives import for_other_threads, wait_for_event
+from mesh_storage.aio._concurrency.primitives import AsyncAlarms, AsyncSignal, for_other_threads
 from mesh_storage.aio._loops.waiter import AsyncWaiter, Pacing
 from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -49,8 +49,8 @@ class Reading(NamedTuple):
     cursor: Cursor
 
 
-class AsyncFollower:
-    """The position of one watch, which the driver may advance while the watch waits."""
+class AsyncFollower(AsyncSignal):
+    """The position of one watch, which the driver may advance while the watch waits, and its signal."""
 
     def __init__(self, reader: AsyncChangeReader, cursor: Cursor | None) -> None:
         self.reader = reader
@@ -58,7 +58,6 @@ class AsyncFollower:
         """The cursor from which the next query resumes. If it is None, the query reads all current entries."""
         self.seen_at: float | None = None
         """The `clock.now()` time up to which the caller has seen all changes, or None before the first query."""
-        self.signal = asyncio.Event()
         self.is_woken = False
         self.received: tuple[Reading, list[Row]] | None = None
         """The changes that the driver has read for this watch."""
@@ -91,6 +90,7 @@ class AsyncFeed:
         self._waiter = AsyncWaiter(pool, interval)
         self._pacing = Pacing(_LONGEST_PAUSE_S)
         self._on_notification = for_other_threads(self._note_wake)
+        self._alarms = AsyncAlarms()
         self._lock = threading.Lock()
         self._waiting: dict[AsyncFollower, None] = {}
         self._leaving: dict[AsyncFollower, None] = {}
@@ -119,23 +119,34 @@ class AsyncFeed:
         own.had_changes = False
         try:
             with self._lock:
+                own.arm()
                 self._waiting[own] = None
-                if own.wake_seen is not self._last_wake and self._driver is not None:
-                    self._driver.signal.set()
-            while not own.is_woken and not should_end() and clock.now() < until:
-                own.signal.clear()
-                with self._lock:
-                    self._driver = self._driver or own
+                self._driver = self._driver or own
+                if own.wake_seen is not self._last_wake and self._driver is not own:
+                    self._driver.give()
+            while not should_end() and clock.now() < until:
                 pause = await self._drive(own) if self._driver is own else check
                 if pause > 0 and not own.is_woken:
-                    await wait_for_event(own.signal, min(pause, check, until - clock.now()))
+                    await own.wait(self._alarms, min(until, clock.now() + min(pause, check)))
+                if own.is_woken:
+                    return
+                with self._lock:
+                    own.give()
+                    own.arm()
+                    self._driver = self._driver or own
         finally:
             with self._lock:
+                own.give()
                 self._waiting.pop(own, None)
                 self._leaving.pop(own, None)
                 if self._driver is own:
                     self._driver = None
                 self._signal_next()
+
+    def interrupt(self, follower: AsyncFollower) -> None:
+        with self._lock:
+            if follower in self._waiting:
+                follower.give()
 
     def _wake(self, follower: AsyncFollower) -> None:
         del self._waiting[follower]
@@ -145,14 +156,15 @@ class AsyncFeed:
     def _signal_next(self) -> None:
         """Let the next woken watch leave. After the last one, make sure that a waiting watch is the driver."""
         if self._leaving:
-            next(iter(self._leaving)).signal.set()
+            next(iter(self._leaving)).give()
         elif self._driver is None and self._waiting:
-            next(iter(self._waiting)).signal.set()
+            next(iter(self._waiting)).give()
 
     def _note_wake(self, _channels: object = None) -> None:
         self._last_wake = object()
-        if (driver := self._driver) is not None:
-            driver.signal.set()
+        with self._lock:
+            if self._driver is not None:
+                self._driver.give()
 
     async def _drive(self, driver: AsyncFollower) -> float:
         """Take the next step for all waiting watches, and return the seconds until the following one."""

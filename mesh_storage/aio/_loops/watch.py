@@ -118,7 +118,8 @@ class AsyncWatch:
     def interrupt(self) -> None:
         """End the current and all later waits."""
         self._is_interrupted = True
-        self.follower.signal.set()
+        if self._feed is not None:
+            self._feed.interrupt(self.follower)
 
     def leave(self) -> None:
         stop_listening(self._pool, self.follower)
@@ -175,9 +176,11 @@ class AsyncWatch:
 
     def _is_stopped(self) -> bool:
         is_set = self._stop is not None and self._stop.is_set()
-        return is_set or self._is_interrupted or any(term.is_stopping for term in self._leases)
+        return is_set or any(term.is_stopping for term in self._leases)
 
     def _should_end(self) -> bool:
+        if not self.follower.is_impatient:
+            return self._pool.closed or self._is_interrupted
         return self._pool.closed or self._is_stopped() or any(term.is_lost for term in self._leases)
 
     async def _may_continue(self) -> bool:
