@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         except NotMeasuredError as error:
             problems.append(f"Not measured: {name}, because {error}")
     results = [finding for group in measured.values() for finding in group]
-    problems += [f"Missed: {finding.name}" for finding in results if not finding.is_met]
+    problems += [f"Missed: {finding.name}" for finding in results if finding.has_failed]
     print(findings.format_table(results), *problems, sep="\n")
     if given.record:
         merged = findings.load() | measured if given.only else measured

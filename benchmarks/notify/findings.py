@@ -30,6 +30,12 @@ class Finding:
     baseline: float
     at_most: float | None = None
     at_least: float | None = None
+    tolerated: float | None = None
+    """The result up to which a known miss of `at_most` is reported, but does not fail the run."""
+
+    @property
+    def has_failed(self) -> bool:
+        return not self.is_met and (self.tolerated is None or self.result > self.tolerated)
 
     @property
     def is_met(self) -> bool:

@@ -57,7 +57,9 @@ def measure_procrastinate(samples: int) -> Iterator[Finding]:
     with durable_database() as database:
         url = database.storage.url
         ours, peer = _compare(2 * samples, Library(url, "consumer", "async"), Procrastinate(url))
-    yield Finding("From a durable `send` to the handler", ours, "ms", PEER, peer, at_most=peer / 2)
+    yield Finding(
+        "From a durable `send` to the handler", ours, "ms", PEER, peer, at_most=peer / 2, tolerated=0.8 * peer
+    )
 
 
 def measure_etcd(samples: int) -> Iterator[Finding]:

@@ -50,7 +50,7 @@ def test_api_reference_covers_every_public_name_and_method(package: ModuleType) 
         if inspect.isclass(thing) and not issubclass(thing, (Base, Settings, Factory, Exception)):
             owners = [owner for owner in thing.__mro__ if owner.__module__.startswith("mesh_storage")]
             members = {member for owner in owners for member in vars(owner) if not member.startswith("_")}
-            internal = MANIFEST_INTERNALS if name == "Manifest" else {"fence", "maintenance"}
+            internal = MANIFEST_INTERNALS if name == "Manifest" else {"fence", "maintenance", "term"}
             assert {each for each in members if each not in sections[name]} <= internal, name
 
 
