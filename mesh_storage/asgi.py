@@ -11,12 +11,12 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from mesh_storage._features.messaging.types import LEASE, Delivery
+from mesh_storage._queue.types import LEASE, Delivery
 from mesh_storage._util import gc_pacing
 from mesh_storage._util.durations import Duration
 from mesh_storage.aio import AsyncMeshStorage, AsyncStorageView
 from mesh_storage.aio._concurrency.primitives import run_to_end
-from mesh_storage.aio._direct.claim import release
+from mesh_storage.aio._queue.long_polls import release
 from mesh_storage.errors import InvalidInputError
 
 __all__ = ["end_polls_on_signal", "long_poll"]

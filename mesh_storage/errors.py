@@ -8,7 +8,7 @@ from typing import Literal
 
 import sqlalchemy.orm.exc
 
-from mesh_storage._util.redaction import printable
+from mesh_storage._redaction import printable
 
 _ID = re.compile(r"[a-z]+_[0-9A-Z]{26}")
 

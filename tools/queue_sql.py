@@ -17,15 +17,15 @@ from itertools import pairwise, product
 from types import ModuleType
 from typing import TypeAlias, get_args
 
-from mesh_storage._features.messaging.types import State
 from mesh_storage._postgres.insert_template import InsertTemplate
 from mesh_storage._postgres.statement import Statement, StatementVariants
+from mesh_storage._queue.types import State
 
-MESSAGING = "mesh_storage._features.messaging"
+MESSAGING = "mesh_storage._queue"
 MODULES = (
     *(f"{MESSAGING}.sql.{name}" for name in ("claim", "ack", "enqueue", "store", "settle", "batches", "outcomes")),
     *(f"{MESSAGING}.{name}" for name in ("sql.discard", "due_cursor", "due_hint", "sql.delete", "sql.purge")),
-    "mesh_storage._citus.queue_sql",
+    "mesh_storage._queue.sql.citus",
     f"{MESSAGING}.sql.backlog",
 )
 HEADER = """\

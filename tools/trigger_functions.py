@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mesh_storage._features.changefeed.log_format import EXPIRING, EXPIRY, WATCHED
-from mesh_storage._features.messaging.sql.common import is_listed
+from mesh_storage._changes.log_format import EXPIRING, EXPIRY, WATCHED
 from mesh_storage._postgres.index_access import as_filter, seek, seek_next
 from mesh_storage._postgres.index_plans import DISABLED
+from mesh_storage._queue.sql.common import is_listed
 from mesh_storage.models import Base
 from mesh_storage.models.table_names import EPOCH, LOG
 from mesh_storage.schema.triggers.library_tables import (

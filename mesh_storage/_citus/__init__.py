@@ -1,1 +1,1 @@
-"""Where a Citus cluster stores each row, and SQL that involves only the workers that it must."""
+"""Where a Citus cluster stores each row, and how to reach one worker. The I/O is in `aio/_citus/`."""

@@ -10,8 +10,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mesh_storage._citus.shard_map import Shard, ShardMap
-from mesh_storage._features.messaging.due_cursor import build_poll
 from mesh_storage._postgres.statement import Row, Statement, Step
+from mesh_storage._queue.due_cursor import build_poll
 from mesh_storage.errors import ConfigurationError
 
 TESTED_MAJOR_VERSIONS = ("13", "14")

@@ -4,7 +4,7 @@ Most calls return the same columns as the statement that they replace on a singl
 worker of the name `anchor`. The other functions run on the coordinator, and so take the locks that Citus's maintenance
 relies on.
 
-The functions repeat the rules of `_features/messaging/sql/`, whose templates Citus can route only for one receiver at a
+The functions repeat the rules of `_queue/sql/`, whose templates Citus can route only for one receiver at a
 time.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 
-from mesh_storage._features.nodes.heartbeat_sql import NODE_STATES
+from mesh_storage._nodes.heartbeat_sql import NODE_STATES
 from mesh_storage._postgres.statement import Plan, Statement
 from mesh_storage._util.clock import now
 

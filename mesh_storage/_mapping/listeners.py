@@ -76,7 +76,7 @@ _AFFECTED_CLASSES: dict[str, Callable[[Any], Collection[type] | None]] = {
     # This listener only clears a cache of query results when a Session expires an object.
     "sqlalchemy_utils.proxy_dict.expire_proxy_dicts": lambda _: (),
     # The library's own listener only concerns objects that a Session reloads.
-    "mesh_storage._mapping.session_path.bulk_refresh.note_refresh": lambda _: (),
+    "mesh_storage._mapping.session.bulk_refresh.note_refresh": lambda _: (),
     # These only concern meshes that were read, which the fast path does not write.
     "mesh_storage.models.join_keys.reveal_hash": lambda _: (),
     "mesh_storage.models.join_keys.hide_hash": lambda _: (),

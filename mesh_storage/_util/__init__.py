@@ -1,1 +1,1 @@
-"""Small utilities that do not depend on the database: clock, backoff, durations, redaction and fork safety."""
+"""Small utilities that do not depend on the database: clock, backoff, argument checks, threads and fork safety."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeAlias
 
-from mesh_storage._blocking.bootstrap import opened
+from mesh_storage._postgres.bootstrap import opened
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage.errors import ConfigurationError, InvalidInputError, UnavailableError
 from mesh_storage.settings import Settings

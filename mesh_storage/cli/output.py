@@ -35,8 +35,8 @@ Answer: TypeAlias = tuple[Exit, dict[str, Any], str | None]
 
 def show(text: str, *, error: bool = False) -> None:
     """Print a string, escaping characters that are unprintable or that the terminal's encoding cannot represent."""
+    from mesh_storage._redaction import printable
     from mesh_storage._util.platforms import is_broken_pipe
-    from mesh_storage._util.redaction import printable
 
     stream = sys.stderr if error else sys.stdout
     encoding = stream.encoding or "utf-8"

@@ -6,16 +6,8 @@ import sys
 
 import pytest
 
-from mesh_storage import (
-    ConfigurationError,
-    ConflictError,
-    InvalidInputError,
-    MeshStorage,
-    Node,
-    backup,
-    schema,
-)
-from mesh_storage._blocking import engine
+from mesh_storage import ConfigurationError, ConflictError, InvalidInputError, MeshStorage, Node, backup, schema
+from mesh_storage._postgres.blocking import engine
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage.backup import client_tools
 from mesh_storage.cli import Exit, main

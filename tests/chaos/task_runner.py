@@ -12,8 +12,8 @@ import threading
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
-from mesh_storage._features.kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
-from mesh_storage.sync._loops import task_loop
+from mesh_storage._kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
+from mesh_storage.sync._leases import task_loop
 from tests.chaos.consumer import settings
 
 INTERVAL_S = 0.25

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from mesh_storage._features.kv.task_schedule import UPTIME_PREFIX
+from mesh_storage._kv.task_schedule import UPTIME_PREFIX
 from mesh_storage.errors import UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener
@@ -188,7 +188,7 @@ def either_polling(request, cluster):
 @pytest.mark.usefixtures("either_polling")
 def test_idle_consumer_finds_new_deliveries_on_each_worker(storage, receivers, monkeypatch):
     for api in ("aio", "sync"):  # A periodic claim would find the deliveries even if the polls missed them.
-        monkeypatch.setattr(f"mesh_storage.{api}._loops.consumer._MAX_IDLE_S", 3600)
+        monkeypatch.setattr(f"mesh_storage.{api}._queue.consumer._MAX_IDLE_S", 3600)
     handled = queue.Queue()
     with consuming(storage.consume, receivers, lambda _, delivery: handled.put(delivery.receiver)):
         for receiver in receivers:

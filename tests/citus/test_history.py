@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 from sqlalchemy import text
 
-from mesh_storage._features import retention_sql
+from mesh_storage import _maintenance as maintenance_sql
 from tests.citus.cluster import message, sql, unique
 from tests.support import batches
 from tests.support.helpers import opened
@@ -66,7 +66,7 @@ def test_application_sql_has_the_usual_settings_on_a_worker(storage):
 
 
 def test_maintain_deletes_more_messages_with_one_id_than_fit_in_a_step(storage, monkeypatch):
-    monkeypatch.setattr(retention_sql, "STEP", 4)
+    monkeypatch.setattr(maintenance_sql, "STEP", 4)
     for number in range(15):
         old = message(unique(), "shared")
         old.timestamp = 1

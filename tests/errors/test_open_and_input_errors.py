@@ -30,8 +30,8 @@ from mesh_storage import (
     testing,
 )
 from mesh_storage.aio import AsyncMeshStorage
-from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
-from mesh_storage.sync._lifecycle.unit_of_work_context import UnitOfWorkContext
+from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.sync._unit_of_work_context import UnitOfWorkContext
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.timing import warm_up

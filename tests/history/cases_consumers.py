@@ -2,10 +2,10 @@
 
 from datetime import UTC, datetime, timedelta
 
-from mesh_storage._features.messaging.consumer_options import ConsumeOptions
-from mesh_storage._features.messaging.due_cursor import POLL
-from mesh_storage._features.messaging.due_hint import HINT, PROBE
-from mesh_storage.sync.repositories._runtime.consumer_queue import ConsumerQueue
+from mesh_storage._queue.consumer_options import ConsumeOptions
+from mesh_storage._queue.due_cursor import POLL
+from mesh_storage._queue.due_hint import HINT, PROBE
+from mesh_storage.sync._queue.consumer_queue import ConsumerQueue
 from tests.history.background import ITEMS
 from tests.history.case import Case
 from tests.history.cases_messages import LEASES, LOOKAHEAD

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from mesh_storage._features import retention_sql
+from mesh_storage import _maintenance as maintenance_sql
 from tests.support.helpers import at_second, ids, listening, message
 
 pytestmark = pytest.mark.one_server  # A distributed database has no broadcasts.
@@ -41,7 +41,7 @@ def measure_statements(call):
 
 @pytest.mark.parametrize("method", ["maintain", "purge"])
 def test_statements_are_bounded_among_held_messages_and_broadcasts(storage, raw, monkeypatch, method):
-    monkeypatch.setattr(retention_sql, "STEP", STEP)
+    monkeypatch.setattr(maintenance_sql, "STEP", STEP)
     storage.messages.send_many(message(number, "offline", timestamp=number) for number in range(1000))
     storage.messages.bury(storage.messages.claim("offline", limit=500), "failed")
     raw.execute("UPDATE mesh_deliveries SET expires_at = now() WHERE state = 'dead'")
@@ -66,7 +66,7 @@ def test_statements_are_bounded_among_held_messages_and_broadcasts(storage, raw,
 
 
 def test_results_of_a_message_that_another_service_deleted_are_removed_in_steps(storage, raw, monkeypatch):
-    monkeypatch.setattr(retention_sql, "STEP", STEP)
+    monkeypatch.setattr(maintenance_sql, "STEP", STEP)
     broadcast(storage, "wave", 2 * STEP + 1)
     raw.execute("DELETE FROM mesh_messages")
     _, _, deletions = measure_statements(storage.maintain)
@@ -77,7 +77,7 @@ def test_results_of_a_message_that_another_service_deleted_are_removed_in_steps(
 @given(sizes=st.lists(st.none() | st.integers(0, 7), max_size=8), step=st.integers(1, 4), limit=st.integers(1, 5))
 def test_purge_deletes_the_oldest_messages_wherever_a_step_ends(storage, raw, monkeypatch, *, sizes, step, limit):
     """`sizes` has the number of results of each message, or None for a message that is held."""
-    monkeypatch.setattr(retention_sql, "STEP", step)
+    monkeypatch.setattr(maintenance_sql, "STEP", step)
     raw.execute("DELETE FROM mesh_messages; DELETE FROM mesh_deliveries")
     for number, size in enumerate(sizes):
         if size:
@@ -96,7 +96,7 @@ def test_purge_deletes_the_oldest_messages_wherever_a_step_ends(storage, raw, mo
 
 
 def test_young_results_keep_their_messages_and_statements_stay_bounded(storage, raw, monkeypatch):
-    monkeypatch.setattr(retention_sql, "STEP", STEP)
+    monkeypatch.setattr(maintenance_sql, "STEP", STEP)
     for number in range(12):
         broadcast(storage, number, 2 * STEP, timestamp=number)
     raw.execute("UPDATE mesh_outcomes SET settled_at = '2001-01-01' WHERE receiver <> 'node-99' OR message_id = 'm-7'")

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from sqlalchemy import desc, func, insert, or_, select, text, tuple_
 
 from mesh_storage import InvalidInputError, MeshStorage, Message, Node, Route, UnitOfWork
-from mesh_storage._adapters.psycopg.prepared import MAX_PREPARED
 from mesh_storage._mapping import criteria_cache
+from mesh_storage._postgres.adapters.prepared import MAX_PREPARED
 from mesh_storage.testing import NodeFactory, RouteFactory
 from tests.mapping.models import GUESTS, Person, Team
 from tests.repositories.test_malformed_cursors import BAD, edited

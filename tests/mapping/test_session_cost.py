@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import with_loader_criteria
 
 from mesh_storage import LogEntry, StateEntry
-from mesh_storage._mapping.session_path import session_tracker
+from mesh_storage._mapping.session import tracker
 from tests.mapping.models import Person, Run, Team
 
 ROWS = 40
@@ -34,10 +34,8 @@ def fetched_rows():
 @pytest.fixture
 def comparisons(monkeypatch):
     """Return a list that receives each JSON value that the session compares with its stored form."""
-    compared, differs = [], session_tracker.differs
-    monkeypatch.setattr(
-        session_tracker, "differs", lambda value, stored: compared.append(value) or differs(value, stored)
-    )
+    compared, differs = [], tracker.differs
+    monkeypatch.setattr(tracker, "differs", lambda value, stored: compared.append(value) or differs(value, stored))
     return compared
 
 

@@ -15,7 +15,7 @@ from sqlalchemy.dialects import postgresql as pg
 from sqlalchemy.orm import DeclarativeBase, Mapped, aliased, foreign, mapped_column, reconstructor, relationship, remote
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, MeshStorage, NotFoundError, schema
-from mesh_storage._adapters.psycopg.prepared import MAX_PREPARED
+from mesh_storage._postgres.adapters.prepared import MAX_PREPARED
 from mesh_storage.models import Base
 from tests.mapping.conftest import observed_sessions
 from tests.support.app_migrations import migrate
@@ -126,7 +126,7 @@ def url(mesh_storage_databases):
 
 @pytest.fixture(params=["sync", "asyncio"])
 def storage(request, url, raw, monkeypatch):
-    monkeypatch.setattr("mesh_storage._adapters.psycopg.prepared.PLAN_LIFE_S", math.inf)
+    monkeypatch.setattr("mesh_storage._postgres.adapters.prepared.PLAN_LIFE_S", math.inf)
     for table in Unusual.metadata.tables:
         raw.execute(f'DELETE FROM "{table}"')
     with opener(request.param) as opens, opens(url) as opened:

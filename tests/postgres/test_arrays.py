@@ -15,7 +15,7 @@ from psycopg.abc import AdaptContext, Buffer
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.types.string import StrBinaryDumper
 
-from mesh_storage._adapters.psycopg import arrays
+from mesh_storage._postgres.adapters import arrays
 from mesh_storage.testing import Databases
 
 

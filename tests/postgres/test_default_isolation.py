@@ -13,8 +13,8 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, SerializationError, UnitOfWork
-from mesh_storage.aio._loops import task_loop as async_task_loop
-from mesh_storage.sync._loops import task_loop
+from mesh_storage.aio._leases import task_loop as async_task_loop
+from mesh_storage.sync._leases import task_loop
 from tests.postgres.conftest import Admin, setting
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer

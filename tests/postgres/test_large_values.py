@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import InvalidInputError, StorageTimeoutError
-from mesh_storage._adapters.psycopg import large_sends
+from mesh_storage._postgres.adapters import large_sends
 from tests.support.both_apis import opener
 from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT, frozen
@@ -113,6 +113,6 @@ def test_oversized_input_is_rejected_under_a_memory_and_cpu_limit(mesh_storage_u
 
 @pytest.mark.parametrize("bits", [14_300, 100_000, 30_000_000])
 def test_json_integer_with_too_many_digits_is_rejected_before_it_is_encoded(storage, monkeypatch, bits):
-    monkeypatch.delattr("mesh_storage._postgres.types.jsonb.to_json")
+    monkeypatch.delattr("mesh_storage._postgres.jsonb.to_json")
     with pytest.raises(InvalidInputError, match="an integer with too many digits"):
         storage.runtime_config.put("k", {"numbers": [1.5, -1 << bits]})

@@ -25,7 +25,7 @@ CONNECTIONS = 4
 @pytest.fixture(autouse=True)
 def lasting_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable plan expiry. On a busy machine, statements could otherwise be prepared again before the DDL runs."""
-    monkeypatch.setattr("mesh_storage._adapters.psycopg.prepared.PLAN_LIFE_S", math.inf)
+    monkeypatch.setattr("mesh_storage._postgres.adapters.prepared.PLAN_LIFE_S", math.inf)
 
 
 def read(uow: UnitOfWork) -> None:

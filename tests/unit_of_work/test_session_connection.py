@@ -12,7 +12,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import InvalidRequestError
 
 from mesh_storage import Mesh, MeshStorage, MeshStorageError, SerializationError, StorageTimeoutError, UnitOfWork
-from mesh_storage._adapters.psycopg import prepared
+from mesh_storage._postgres.adapters import prepared
 from tests.support import reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw, stored

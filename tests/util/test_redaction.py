@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import MeshStorage, MeshStorageError
-from mesh_storage._util.redaction import Secret, as_secret
+from mesh_storage._redaction import Secret, as_secret
 from mesh_storage.cli import Exit, main
 from mesh_storage.testing import Databases
 

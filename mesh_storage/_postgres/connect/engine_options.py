@@ -11,7 +11,7 @@ from typing import Any
 from sqlalchemy import URL
 from sqlalchemy.pool import NullPool
 
-from mesh_storage._postgres.types import jsonb
+from mesh_storage._postgres import jsonb
 from mesh_storage._util import clock
 
 _connect_deadline: ContextVar[float | None] = ContextVar("connect_deadline", default=None)

@@ -10,9 +10,9 @@ from typing import Any
 
 from pydantic import SecretStr
 
+from mesh_storage._redaction import Secret
 from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import renew_after_fork
-from mesh_storage._util.redaction import Secret
 from mesh_storage.errors import UnavailableError
 from mesh_storage.settings.password_provider import PasswordProvider, required_arguments
 

@@ -11,15 +11,9 @@ from weakref import WeakMethod
 
 from pydantic_core import to_json
 
-from mesh_storage._features.cache.change_tracker import (
-    CHANGED_KEYS,
-    CachedRead,
-    ChangeTracker,
-    SnapshotPosition,
-    read_changes,
-)
-from mesh_storage._features.cache.encoding import LAYOUT, Encoding
-from mesh_storage._features.cache.redis_client import Address, connect_async, moved_to
+from mesh_storage._cache.change_tracker import CHANGED_KEYS, CachedRead, ChangeTracker, SnapshotPosition, read_changes
+from mesh_storage._cache.encoding import LAYOUT, Encoding
+from mesh_storage._cache.redis_client import Address, connect_async, moved_to
 from mesh_storage._mapping.listeners import READS
 from mesh_storage._mapping.row_loader import M
 from mesh_storage._postgres.transaction.options import READ_ONLY, TransactionOptions

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from types import EllipsisType
 from typing import Any, Generic, Self, cast
 
-from mesh_storage._features.cache.change_tracker import CachedRead
-from mesh_storage._features.cache.encoding import Encoding
-from mesh_storage._features.changefeed.types import WATCHABLE
-from mesh_storage._features.kv.sql import key_range
-from mesh_storage._features.nodes.filters import check_mesh_id
-from mesh_storage._features.nodes.route_directions import RouteDirection, check_direction
+from mesh_storage._cache.change_tracker import CachedRead
+from mesh_storage._cache.encoding import Encoding
+from mesh_storage._changes.types import WATCHABLE
+from mesh_storage._kv.sql import key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._mapping.row_loader import M
+from mesh_storage._nodes.filters import check_mesh_id
+from mesh_storage._nodes.route_directions import RouteDirection, check_direction
 from mesh_storage.aio._cache.reader import AsyncReader
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 from weakref import WeakSet
 
-from mesh_storage._batching.operation import BatchStatement, Operation
+from mesh_storage._batching import BatchStatement, Operation
 from mesh_storage._citus.direct_layout import CLUSTER, IDENTITY, SHARD_TABLES, WORKERS, DirectLayout, WorkerAddress
 from mesh_storage._citus.shard_map import Shard
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS

@@ -6,18 +6,18 @@ from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter
 
-from mesh_storage._citus import queue_sql as sql
 from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
-from mesh_storage._features.messaging.handler_call import identify_lease
-from mesh_storage._features.messaging.sql import ack, delete, enqueue, settle
-from mesh_storage._features.messaging.types import Delivery, get_message_id
-from mesh_storage._features.nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
+from mesh_storage._nodes.heartbeat_sql import MERGE_ROWS, NODE_STATES
 from mesh_storage._postgres.insert_template import InsertTemplate
 from mesh_storage._postgres.statement import Parameters, Row, Step
+from mesh_storage._queue.handler_call import identify_lease
+from mesh_storage._queue.sql import ack, delete, enqueue, settle
+from mesh_storage._queue.sql import citus as citus_sql
+from mesh_storage._queue.types import Delivery, get_message_id
 from mesh_storage.aio._citus.shards import load_shard_map
+from mesh_storage.aio._citus.writers import AsyncWriter, Columns, T, other_receivers_error
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.aio.repositories._runtime.writer import AsyncWriter, Columns, T, other_receivers_error
 
 
 class AsyncCitusWriter(AsyncWriter):
@@ -37,13 +37,13 @@ class AsyncCitusWriter(AsyncWriter):
         return await self._write_states(MERGE_ROWS, columns)
 
     async def store_many(self, columns: Columns) -> int:
-        return len(await self._store(sql.STORE, columns))
+        return len(await self._store(citus_sql.STORE, columns))
 
     async def send(self, values: Parameters, options: Parameters) -> Row | None:
         if options["receivers"] != [values["to_node"]]:
             raise other_receivers_error()
         self._transaction.require_transaction()
-        stored = await self._insert(sql.STORE_AS_QUEUED, [tuple(values.values())])
+        stored = await self._insert(citus_sql.STORE_AS_QUEUED, [tuple(values.values())])
         return await self._queue_one(stored[0], options) if stored else None
 
     async def send_stored(self, values: Parameters, options: Parameters) -> Row | None:
@@ -53,7 +53,7 @@ class AsyncCitusWriter(AsyncWriter):
 
     async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
         self._transaction.require_transaction()
-        stored = await self._store(sql.STORE_AS_QUEUED, columns)
+        stored = await self._store(citus_sql.STORE_AS_QUEUED, columns)
         return await self._queue_in_order(stored, positions, options)
 
     async def send_many_stored(self, keys: list[Row], positions: dict[str, int], options: Parameters) -> int:
@@ -65,10 +65,10 @@ class AsyncCitusWriter(AsyncWriter):
 
     async def fetch_digests(self, columns: Columns) -> list[Row]:
         keys = {"id": columns["id"], "to_node": sorted(set(columns["to_node"]))}
-        return await self._transaction.fetch_all(sql.SELECT_DIGESTS, keys)
+        return await self._transaction.fetch_all(citus_sql.SELECT_DIGESTS, keys)
 
     async def fetch_messages(self, ids: list[str], receivers: set[str]) -> list[Row]:
-        return await self._transaction.fetch_all(sql.MESSAGES_OF, {"id": ids, "to_node": [*receivers]})
+        return await self._transaction.fetch_all(citus_sql.MESSAGES_OF, {"id": ids, "to_node": [*receivers]})
 
     async def has_unique_ids(self) -> bool:
         return False
@@ -81,7 +81,7 @@ class AsyncCitusWriter(AsyncWriter):
         return [(delivery.receiver, get_message_id(delivery))]
 
     async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
-        await self._insert(sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
+        await self._insert(citus_sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
 
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
         parameters = {"message_id": message_id}
@@ -105,7 +105,7 @@ class AsyncCitusWriter(AsyncWriter):
         return await self._insert(insert, _sort_by(keys, zip(*columns.values(), strict=True)))
 
     async def _mark_queued(self, receiver: str, ids: list[str]) -> list[Row]:
-        return await self._transaction.fetch_all(sql.MARK_QUEUED, {"to_node": receiver, "id": ids})
+        return await self._transaction.fetch_all(citus_sql.MARK_QUEUED, {"to_node": receiver, "id": ids})
 
     async def _queue_one(self, stored: Row, options: Parameters) -> Row:
         _, timestamp, created_at, receiver = stored
@@ -127,7 +127,7 @@ class AsyncCitusWriter(AsyncWriter):
         rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
         if rows and (await self._load_shards()).has_numbers:  # After a failover, this advances the sequence.
             await self._transaction.execute(DELIVERY_NUMBERS, {"count": 0})
-        queued = await self._insert(sql.QUEUE, rows)
+        queued = await self._insert(citus_sql.QUEUE, rows)
         self._transaction.pool.delivery_numbers.discard()
         return queued
 

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from functools import partial
 
-from mesh_storage._batching.operation import Operation
+from mesh_storage._batching import Operation
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util.clock import now
 from mesh_storage.aio._citus.worker_slots import AsyncWorkerRoute

@@ -7,8 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
-from mesh_storage._citus.call_routing import SHARDED_REPOSITORIES, find_worker
-from mesh_storage._features.call_modes import CallMode
+from mesh_storage._call_modes import CallMode
 from mesh_storage._postgres.connect.client_timeouts import check_open
 from mesh_storage._postgres.replication.routing import ReplicaRequirements
 from mesh_storage._postgres.transaction.error_mapping import with_outcome
@@ -20,12 +19,13 @@ from mesh_storage._util.open_unit import OPEN_UNIT
 from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._direct.batcher import AsyncBatcher
 from mesh_storage.aio._direct.call import AsyncCall, MethodCall
+from mesh_storage.aio._direct.call_routing import SHARDED_REPOSITORIES, find_worker
 from mesh_storage.aio._direct.shared import AsyncSharedState
-from mesh_storage.aio._lifecycle.unit_of_work_context import AsyncUnitOfWorkContext
+from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._postgres.checkout import NO_CONNECTION
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.aio.lease import AsyncLease
+from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
 

@@ -18,7 +18,7 @@ import sqlalchemy
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTracker
 from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._citus.worker_calls import NumberReserve
-from mesh_storage._mapping.session_path.session_class import SessionFactory
+from mesh_storage._mapping.session.session_class import SessionFactory
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
 from mesh_storage._postgres.notifier import Notifier

@@ -12,7 +12,16 @@ from typing import Any, TypeVar
 
 import psycopg
 
-from mesh_storage._adapters.psycopg import READY_R, READY_W, WAIT_R, WAIT_W, PQGen, Ready, Wait, wait_async
+from mesh_storage._postgres.adapters.psycopg_calls import (
+    READY_R,
+    READY_W,
+    WAIT_R,
+    WAIT_W,
+    PQGen,
+    Ready,
+    Wait,
+    wait_async,
+)
 from mesh_storage._postgres.connect.client_timeouts import POLL_S
 from mesh_storage._util import clock
 
@@ -140,5 +149,5 @@ class AsyncSocketWaiter:
             self._give_up("the server did not respond in time")
         else:
             self._set_timer(loop)
-            # psycopg's own wait functions also wake up periodically. See _adapters/psycopg/tls_buffer.py.
+            # psycopg's own wait functions also wake up periodically. See _postgres/adapters/tls_buffer.py.
             self._resume(Ready.NONE)

@@ -7,12 +7,12 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from mesh_storage._features.call_modes import reads
-from mesh_storage._features.nodes.route_directions import ROUTES, RouteDirection, build_conditions, check_direction
+from mesh_storage._call_modes import reads
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.criteria_cache import Query
 from mesh_storage._mapping.keyset import Listing
 from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._nodes.route_directions import ROUTES, RouteDirection, build_conditions, check_direction
 from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models.type_variables import RouteT
 

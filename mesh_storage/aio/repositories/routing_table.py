@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage._features.call_modes import autocommits, reads
-from mesh_storage._features.kv.sql import ROUTING_TABLE, key_range
+from mesh_storage._call_modes import autocommits, reads
+from mesh_storage._kv.sql import ROUTING_TABLE, key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import values_by_key
 from mesh_storage._postgres.statement import Plan, Statement
-from mesh_storage.aio.repositories._runtime.kv_base import AsyncVersionedRepository
+from mesh_storage.aio._kv import AsyncVersionedRepository
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON, RoutingEntry
 

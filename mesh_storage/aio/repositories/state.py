@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mesh_storage._features.call_modes import autocommits, locks
-from mesh_storage._features.kv.sql import STATE
+from mesh_storage._call_modes import autocommits, locks
+from mesh_storage._kv.sql import STATE
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Statement
 from mesh_storage._util.durations import Duration
-from mesh_storage.aio.repositories._runtime.kv_base import AsyncExpiringRepository
+from mesh_storage.aio._kv import AsyncExpiringRepository
 from mesh_storage.models import StateEntry
 
 _IDLE = "idle_in_transaction_session_timeout"

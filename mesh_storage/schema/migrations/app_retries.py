@@ -24,7 +24,7 @@ import sqlalchemy
 import sqlalchemy.event
 from psycopg.pq import TransactionStatus
 
-from mesh_storage._adapters.psycopg import observing_requests
+from mesh_storage._postgres.adapters.psycopg_calls import observing_requests
 from mesh_storage.errors import StorageTimeoutError
 from mesh_storage.schema.migrations import app_caught_timeouts, lock_timeouts, runner
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from sqlalchemy import Connection, Engine, event
 
 from mesh_storage._postgres.connect.url import parse_url
-from mesh_storage._util.redaction import as_secret
+from mesh_storage._redaction import as_secret
 from mesh_storage.errors import ConfigurationError
 
 _VARIABLE = "MESH_STORAGE_TEST_TEMPLATE_URL"

@@ -1,1 +1,1 @@
-"""The code that only a Citus cluster needs: finding its shards, and writing to and monitoring its workers."""
+"""The sync version of `aio/_citus/`, generated from that package."""

@@ -1,1 +1,1 @@
-"""The handwritten counterparts of `aio/_concurrency/`, apart from `primitives.py`, which is in `_blocking/`."""
+"""The handwritten counterparts of `aio/_concurrency/`. That of `primitives.py` is in `_postgres/blocking/`."""

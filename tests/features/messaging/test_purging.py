@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, MeshStorageError, Message
-from mesh_storage._features import retention_sql
-from mesh_storage._features.messaging import scan_hints
+from mesh_storage import _maintenance as maintenance_sql
+from mesh_storage._queue import scan_hints
 from mesh_storage.testing import Databases
 from tests.support import sync_api
 from tests.support.helpers import at_second, undone
@@ -111,7 +111,7 @@ def test_purge_restarts_from_oldest_message_when_saved_position_expires(
 def test_maintain_purges_old_messages_across_several_batches(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retention_sql, "STEP", 7)
+    monkeypatch.setattr(maintenance_sql, "STEP", 7)
     store(storage, *[5] * 50, *range(10, 40))
     storage.run(lambda uow: uow.messages.send(message(5000, 3)))
     assert storage.maintain(messages_older_than=timedelta(0)).messages == 80

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
-from mesh_storage._features.messaging import receipts
+from mesh_storage._queue import receipts
 from tests.support import both_apis
 from tests.support.helpers import (
     EMPTY,

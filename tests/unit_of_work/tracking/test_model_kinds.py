@@ -14,7 +14,7 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from mesh_storage import Node, Route
-from mesh_storage._mapping.session_path import session_tracker
+from mesh_storage._mapping.session import tracker
 from tests.support.app_migrations import migrate
 from tests.support.processes import eventually
 from tests.unit_of_work.tracking.models import Rack, Report
@@ -90,7 +90,7 @@ def test_flush_skips_flat_mutable_values_but_stores_nested_changes(storage, devi
     with storage.begin() as uow:
         first, second, *_ = uow.repository(Device).list()
         with monkeypatch.context() as patch:
-            patch.setattr(session_tracker, "differs", lambda *_: pytest.fail("a flat value was compared"))
+            patch.setattr(tracker, "differs", lambda *_: pytest.fail("a flat value was compared"))
             uow.session.flush()
         first.options["nested"] = []
         uow.session.flush()

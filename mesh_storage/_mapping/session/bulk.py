@@ -1,0 +1,151 @@
+"""Execute deletes and bulk updates through a Session, and check the bulk writes of the application."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE, ORMExecuteState, Session
+from sqlalchemy.orm.attributes import set_committed_value
+from sqlalchemy.sql import visitors
+
+from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._adapters.sqlalchemy.object_state import is_query
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.criteria_cache import Expressions
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.session.reader import fetch_unique, load_all_columns
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.inspection import LABELS
+from mesh_storage.models.labels import has_library_labels
+
+IdentityKeys = set[Any]
+
+_UNLOADED = object()
+
+
+def delete_many(session: Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> int:
+    """Delete the matching rows and return the row count."""
+    given = Expressions(criteria)
+    conditions = given.for_session(model.entities)
+    if _has_one_table(model):
+        return _execute(
+            session, model, sa.delete(model.model).where(*conditions), None, is_keyed=model.is_keyed(given.criteria)
+        )
+    entities = [entity for (entity,) in _lock_rows(session, model, conditions)]
+    delete_objects(session, entities, cascade=False)
+    return len(entities)
+
+
+def update_many(
+    session: Session,
+    model: ModelInfo[Any],
+    criteria: Sequence[Any],
+    values: Mapping[str, Any],
+    written: IdentityKeys | None,
+) -> int:
+    """Update the matching rows and return the row count.
+
+    If a single UPDATE statement is used, the identity map keys of the updated rows are added to `written`.
+    """
+    expressions = {name: value for name, value in values.items() if is_sql(value.__class__)}
+    given = Expressions(criteria, list(expressions.values()), order_field="values")
+    conditions = given.for_session(model.entities)
+    has_generator = model.mapper.version_id_col is not None and model.mapper.version_id_generator
+    if _has_one_table(model) and (model.counts_versions or not has_generator):
+        version = preparer_of(model).columns.version
+        counted = {version: model.columns[version] + 1} if version and model.counts_versions else {}
+        assignments = {model.columns[name]: value for name, value in {**counted, **values}.items()}
+        update = sa.update(model.model).where(*conditions).values(assignments)
+        return _execute(session, model, update, written, is_keyed=not expressions and model.is_keyed(given.criteria))
+    # Evaluate the expressions in the SELECT, because an UPDATE of one table cannot refer to the model's other tables.
+    rows = _lock_rows(session, model, conditions, *(expression.label(None) for expression in expressions.values()))
+    for entity, *computed in rows:
+        for name, value in {**values, **dict(zip(expressions, computed, strict=True))}.items():
+            setattr(entity, name, value)
+    session.flush()
+    return len(rows)
+
+
+def _has_one_table(model: ModelInfo[Any]) -> bool:
+    return model.can_lock and all(
+        mapper.persist_selectable is model.table for mapper in model.mapper.self_and_descendants
+    )
+
+
+def _execute(
+    session: Session, model: ModelInfo[Any], statement: Any, written: IdentityKeys | None, *, is_keyed: bool
+) -> int:
+    options: dict[str, Any] = {"synchronize_session": "fetch" if session.identity_map and written is None else False}
+    options |= model.forced_plan if is_keyed else {}
+    if written is None:
+        result: Any = session.execute(statement, execution_options=options)
+        return int(result.rowcount)
+    keys = session.execute(statement.returning(*model.ties), execution_options=options).all()
+    written.update(model.mapper.identity_key_from_primary_key(tuple(key)) for key in keys)
+    return len(keys)
+
+
+def _lock_rows(session: Session, model: ModelInfo[Any], conditions: Sequence[Any], *columns: Any) -> list[Any]:
+    rows = model.locked(model.entities.add_columns(*columns).where(*conditions).order_by(*model.key_attributes), True)
+    return fetch_unique(session.execute(rows.options(*load_all_columns(model))))
+
+
+def delete_objects(session: Session, entities: Sequence[Any], *, cascade: bool) -> None:
+    """Delete objects through a session.
+
+    Without `cascade` or delete listeners, the database's foreign keys decide what happens to related rows.
+    """
+    emptied: list[tuple[dict[str, Any], str, object]] = []
+    for entity in entities:
+        mapper = sa.inspect(entity).mapper
+        if not (cascade or events_of(mapper).before_delete or events_of(mapper).after_delete):
+            for relationship in mapper.relationships:
+                cascades = relationship.direction is not MANYTOONE or relationship.cascade.delete
+                if cascades and not relationship.viewonly and not is_query(relationship):
+                    attributes = entity.__dict__
+                    emptied.append((attributes, relationship.key, attributes.get(relationship.key, _UNLOADED)))
+                    set_committed_value(entity, relationship.key, [] if relationship.uselist else None)
+        session.delete(entity)
+    try:
+        session.flush()
+    finally:  # An object of `uow.session` outlives the call, and a rollback makes it persistent again.
+        for attributes, name, value in emptied:
+            if attributes.pop(name, _UNLOADED) is not _UNLOADED and value is not _UNLOADED:
+                attributes[name] = value
+
+
+def check_bulk_statement(executed: ORMExecuteState) -> None:
+    """Reject the mistakes in a bulk write that SQLAlchemy would ignore, or would not explain."""
+    rows = executed.parameters
+    if rows and (executed.is_insert or executed.is_update) and executed.bind_mapper is not None:
+        check_bulk_labels(executed.bind_mapper, [rows] if isinstance(rows, Mapping) else rows, executed.statement)
+    _check_versions(executed)
+
+
+def check_bulk_labels(entity: Any, rows: Iterable[Mapping[str, Any]], statement: Any = None) -> None:
+    """Reject `labels` in the rows of a session's bulk write, because SQLAlchemy ignores keys that are not mapped."""
+    model = sa.inspect(entity).class_
+    if not has_library_labels(model) or not any("labels" in row for row in rows):
+        return
+    if not any(isinstance(part, sa.BindParameter) and part.key == "labels" for part in visitors.iterate(statement)):
+        field = f"{model.__name__}.labels"
+        raise InvalidInputError(f"{field} is named {LABELS} in the rows of a bulk write; rename the key", field=field)
+
+
+def _check_versions(executed: ORMExecuteState) -> None:
+    """Raise a clear error if a bulk UPDATE by primary key omits the row versions. SQLAlchemy would raise `KeyError`."""
+    mapper = executed.bind_mapper
+    statement = executed.statement
+    rows = executed.parameters
+    if mapper is None or mapper.version_id_col is None or not isinstance(rows, list):
+        return
+    name = mapper.get_property_by_column(mapper.version_id_col).key
+    if isinstance(statement, sa.Update) and statement.whereclause is None and any(name not in row for row in rows):
+        raise InvalidInputError(
+            f"a bulk update by primary key needs the {name} of each row, as it was read; or select the rows with "
+            f"update({mapper.class_.__name__}).where(...)",
+            field=name,
+        )

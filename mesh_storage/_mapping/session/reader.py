@@ -1,0 +1,204 @@
+"""Perform a repository's read with a query of the Session, which loads the same attributes as the fast path."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from operator import itemgetter
+from typing import Any, Generic
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import forget_polymorphic_options, list_eager_paths
+from mesh_storage._mapping.column_codecs import internal
+from mesh_storage._mapping.criteria_cache import Expressions, cached
+from mesh_storage._mapping.eager_loading import find_relationship
+from mesh_storage._mapping.keyset import KeysetPosition, Listing
+from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_members
+
+_State = orm.InstanceState[Any]
+_get_entity = itemgetter(0)
+
+
+@dataclass
+class Reader(Generic[M]):
+    """Performs one read. `session` is the Session of a unit of work, whose class is in a higher layer."""
+
+    session: Any
+    model: ModelInfo[M]
+    load: Sequence[Any] = ()
+    for_update: ForUpdate = False
+
+    def find(self, key: Sequence[Any]) -> M | None:
+        """Query the row. `Session.get` would return a known object without `load`, and even if its row is gone."""
+        # If the server returns the key in another form, the query builds a second object, which must be current too.
+        if not self.model.has_plain_key and self.model.documents:
+            known = self.session.identity_map.get(self.model.mapper.identity_key_from_primary_key((*key,)))
+            self.session.autoflush_with([] if known is None else [known])
+        statement = cached((self.model, "session", self.for_update), self._select_by_key)
+        parameters = {internal("key", number): value for number, value in enumerate(key)}
+        rows = self._execute(statement.options(*map(load_whole, self.load)) if self.load else statement, parameters)
+        return next(iter(list_entities(rows)), None)
+
+    def select_by_keys(self, keys: Sequence[Any]) -> list[M]:
+        return self.select(
+            self.model.entities.where(self.model.has_any_key(keys)).execution_options(**self.model.forced_plan)
+        )
+
+    def select(self, statement: Any) -> list[M]:
+        return list_entities(self._execute(self._with_options(self.model.locked(statement, self.for_update))))
+
+    def select_page(self, listing: Listing[Any], place: KeysetPosition | None, limit: int) -> list[Any]:
+        """Return up to `limit` rows after the sort key `place`. Each has an object, followed by its sort key."""
+        rows: list[Any] = []
+        for statement in listing.entity_ranges(place):
+            if len(rows) < limit:
+                rows += self._execute(self._with_options(statement.limit(limit - len(rows))))
+        return rows
+
+    def select_matching(self, criteria: Sequence[Any], *columns: Any, limit: int | None = None) -> Sequence[Any]:
+        """Return columns or aggregates of the rows that match the criteria."""
+        model = self.model
+        query = sa.select(*columns).select_from(model.model).where(*Expressions(criteria).for_session(model.entities))
+        rows: Sequence[Any] = self.session.execute(query.limit(limit)).all()
+        return rows
+
+    def _select_by_key(self) -> Any:
+        model = self.model
+        conditions = [
+            attribute == sa.bindparam(internal("key", number), type_=attribute.type)
+            for number, attribute in enumerate(model.key_attributes)
+        ]
+        rows = model.locked(model.entities.where(*conditions), self.for_update).options(*load_all_columns(model))
+        return rows.execution_options(**model.forced_plan) if self.for_update else rows
+
+    def _with_options(self, statement: Any) -> Any:
+        return statement.options(*load_all_columns(self.model), *map(load_whole, self.load))
+
+    def _execute(self, statement: Any, parameters: dict[str, Any] | None = None) -> list[Any]:
+        with self.session.collecting_loaded() as new:
+            rows = fetch_unique(self.session.execute(statement, parameters))
+            entities = list_entities(rows)
+            if self.for_update or self.load:
+                self._refresh({*map(instance_state, entities)}, new)
+        forget_polymorphic_options(new)
+        for entity in entities if self.model.unlisted else ():
+            self.model.hide_unlisted(entity)
+        sort_collections(entities, self.load)
+        return rows
+
+    def _refresh(self, roots: set[_State], new: set[_State]) -> None:
+        """Read the requested relationships and the locked rows again, because a query keeps loaded attributes."""
+        outdated = self.session.outdated
+        reloaded: set[Loaded] = set()
+        requested = self._list_requested(roots)
+        while any(state not in new for state, _ in requested - reloaded):
+            reloaded |= requested
+            query = self.model.entities.where(self.model.has_any_key([state.identity or () for state in roots]))
+            with outdated.reloading(requested):
+                fetch_unique(self.session.execute(self._with_options(query)))
+                # The query does not follow a lazy step of a path, as in `defaultload`.
+                outdated.reload((state, link) for state, link in requested if link.key not in state.dict)
+            requested = self._list_requested(roots)  # It may lead to further objects that the session already had.
+        if self.for_update and (known := (roots | list_members(requested)) - new):
+            self.session.autoflush_with([state.obj() for state in known])
+            outdated.renew_columns(known)
+
+    def _list_requested(self, roots: set[_State]) -> set[Loaded]:
+        """Return the loaded relationships that `load` names, at any depth."""
+        requested: set[Loaded] = set()
+        for item in self.load:
+            named = find_relationship(item)
+            for path in [[named]] if named else list_eager_paths(item):
+                states = roots
+                for step in path:
+                    loaded = [(state, link) for state, link in list_loaded(states) if step in (link, None)]
+                    requested.update(loaded)
+                    states = list_members(loaded)
+        return requested
+
+
+def fetch_unique(result: Any) -> list[Any]:
+    """Return one row for each object in the first column, which a joined eager load of a collection repeats."""
+    return list(map(tuple, result.unique(_identify)))
+
+
+def list_entities(rows: Sequence[Sequence[Any]]) -> list[Any]:
+    """Return the objects in the first column."""
+    return [*map(_get_entity, rows)]
+
+
+def _identify(row: Sequence[Any]) -> int:
+    return id(_get_entity(row))
+
+
+def sort_collections(entities: Sequence[Any], load: Sequence[Any]) -> None:
+    """Sort each loaded collection by primary key, unless its relationship has an `order_by`.
+
+    The fast path returns collections in primary key order too. Without sorting, a Session's order would depend on the
+    query plan, which can change whenever the table is analyzed.
+    """
+    for relationship in map(find_relationship, load):
+        if relationship is not None and relationship.uselist and not relationship.order_by:
+            for entity in entities:
+                loaded: dict[str, Any] = entity.__dict__
+                sort = getattr(loaded.get(relationship.key), "sort", None)  # Set and dict collections cannot be sorted.
+                if sort is not None:
+                    with suppress(TypeError):  # Some key types, such as enums, cannot be ordered in Python.
+                        sort(key=_primary_key)
+
+
+def _primary_key(entity: Any) -> Any:
+    return sa.inspect(entity).identity or ()
+
+
+def start_loading(item: Any) -> Any:
+    """Return the loader option for a relationship, or for an attribute that narrows one."""
+    relationship: Any = find_relationship(item)
+    # `selectinload` does not join the parent table for a scalar relationship. Use `immediateload` if the relationship
+    # has an `order_by`, which may refer to the parent table.
+    loader = orm.immediateload if relationship.order_by and not relationship.uselist else orm.selectinload
+    return loader(relationship.class_attribute if item is relationship else item)
+
+
+def load_deferred_columns(model: ModelInfo[Any]) -> list[Any]:
+    attributes = (attribute for mapper in model.mapper.self_and_descendants for attribute in mapper.column_attrs)
+    return [orm.undefer("*")] if any(attribute.deferred for attribute in attributes) else []
+
+
+def load_subclass_columns(model: ModelInfo[Any]) -> list[Any]:
+    """Return the loader option that eagerly loads subclass columns, because a detached object cannot lazy-load them."""
+    mapper = model.mapper
+    if mapper.polymorphic_on is None:
+        return []
+    subclasses = [
+        descendant.class_
+        for descendant in mapper.self_and_descendants
+        if descendant is not mapper and not descendant.concrete
+    ]
+    return [orm.selectin_polymorphic(model.model, subclasses)] if subclasses else []
+
+
+@cache
+def load_all_columns(model: ModelInfo[Any], *, is_related: bool = False) -> list[Any]:
+    """Return the options that load deferred and subclass columns, so that they stay readable after the block.
+
+    Only the objects that a repository returns have their secrets hidden, so related objects are loaded without them.
+    """
+    deferred: list[Any] = [] if is_related and model.unlisted else load_deferred_columns(model)
+    return [*load_subclass_columns(model), *deferred]
+
+
+def load_whole(item: Any) -> Any:
+    """Return the loader option that loads an item of `load=`."""
+    relationship = find_relationship(item)
+    if relationship is None:
+        return item
+    if relationship.entity.is_aliased_class:
+        return start_loading(item)
+    return start_loading(item).options(*load_all_columns(model_of(relationship.mapper.class_), is_related=True))

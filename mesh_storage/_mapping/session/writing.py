@@ -1,0 +1,469 @@
+"""Bring the caller's objects into the session, whose flush then writes them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from typing import Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy.orm import (
+    MANYTOONE,
+    NO_VALUE,
+    ONETOMANY,
+    RelationshipProperty,
+    Session,
+    aliased,
+    make_transient,
+    with_parent,
+)
+from sqlalchemy.orm.attributes import flag_modified, instance_state, set_attribute
+from sqlalchemy.orm.collections import collection_adapter
+from sqlalchemy.orm.exc import StaleDataError
+
+from mesh_storage._adapters.sqlalchemy import attach_alone, events_of, originals_of, parents_of
+from mesh_storage._adapters.sqlalchemy.object_state import is_query, set_changes
+from mesh_storage._adapters.sqlalchemy.relationship_changes import RelationshipChange, State
+from mesh_storage._mapping import mutation_tracking
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.listeners import has_insert_listener
+from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.related_objects import find_links, list_related
+from mesh_storage._mapping.session.bulk_refresh import reload_columns
+from mesh_storage._mapping.snapshots import Scopes
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage._postgres import jsonb
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import NodeState, join_keys
+from mesh_storage.models.entries import check_stored
+from mesh_storage.models.hidden_attributes import get_hidden_values, list_hidden
+
+Attached = tuple[list[tuple[Any, Any]], list[State]]
+"""The given and the changed duplicates, each with the session's object, and the stored objects that have joined."""
+
+
+def attach(session: Session, scopes: Scopes, entities: Sequence[Any], *, skips_parents: bool) -> Attached:
+    """Add objects with their related objects.
+
+    If there are several objects for one row, the first one joins the session and receives the others' changes.
+    `skips_parents` leaves out the unchanged parents, which concurrent direct calls may share.
+    """
+    roots = [*map(instance_state, entities)]
+    reachable = _traverse(session, roots)
+    needed = _list_needed(reachable, roots) if skips_parents else reachable
+    chosen: dict[Any, State] = {state.key or state: state for state in reversed(roots)}
+    firsts: dict[State, State] = {}
+    for state in filter(needed.__contains__, reachable):
+        known = None if state.key is None else session.identity_map.get(state.key)
+        firsts[state] = instance_state(known) if known is not None else chosen.setdefault(state.key or state, state)
+        if state.session is not session:
+            scopes.admit(state)
+    changes = [change for state in firsts for change in reachable[state]]
+    duplicates = Duplicates({state: first for state, first in firsts.items() if state is not first})
+    given = {*roots}
+    copies = [(state.obj(), first.obj()) for state, first in duplicates.items() if state.modified or state in given]
+    if duplicates:
+        own = map(instance_state, [*session.new, *session.dirty])
+        duplicates.merge([*changes, *(change for state in own for change in RelationshipChange.find_all(state))])
+    detached = [state for state, first in firsts.items() if state is first and state.detached]
+    if any(change.deleted for change in changes):
+        skip_moved_children(session, entities, [state.obj() for state in {*firsts.values()} if not state.persistent])
+    if len(needed) < len(reachable):  # The cascade of `add` stops at the objects that the session has.
+        for state in detached:
+            attach_alone(session, state)
+        session.add_all([state.obj() for state in firsts if state.key is None])
+    else:  # The session's own object for a row may not have loaded the children that the caller has edited.
+        session.add_all([state.obj() for state in (*map(firsts.__getitem__, roots), *detached)])
+    return copies, detached
+
+
+def _traverse(session: Session, roots: list[State]) -> dict[State, list[RelationshipChange]]:
+    """Return the objects that the cascade reaches, with the relationships of those outside the session."""
+    reachable: dict[State, list[RelationshipChange]] = {}
+    current, removed = [*reversed(roots)], list[State]()
+    while current or removed:
+        if (state := (current or removed).pop()) not in reachable:
+            reachable[state] = [] if state.session is session else [*_list_changes(state)]
+            for change in reachable[state]:
+                if change.relationship.cascade.save_update:
+                    current += change.current
+                    removed += change.deleted
+    return reachable
+
+
+def _list_needed(reachable: Mapping[State, list[RelationshipChange]], roots: list[State]) -> set[State]:
+    """Return the given, new and changed objects, and their related objects apart from the unchanged parents."""
+    needed: set[State] = set()
+    changed = (state for state in reachable if state.modified or mutation_tracking.changed_since_read(state.obj()))
+    pending = [*roots, *changed]
+    while pending:
+        if (state := pending.pop()) in reachable and state not in needed:
+            needed.add(state)
+            for change in reachable[state]:
+                is_parent = change.relationship.direction is MANYTOONE and not change.relationship.cascade.delete
+                pending += [*change.added, *change.deleted, *(() if is_parent and state.key else change.unchanged)]
+    return needed
+
+
+def _list_changes(state: State) -> Iterator[RelationshipChange]:
+    for link in state.mapper.relationships:
+        if link.viewonly and isinstance(entry := state.dict.get(link.key), NodeState):
+            check_stored(entry)
+        elif not link.viewonly and (link.key in state.dict or link.key in originals_of(state)):
+            change = RelationshipChange(state, link)
+            if gone := [member for member in change.deleted if member.deleted]:  # A flush has deleted the orphans.
+                change.forget(gone)
+            yield RelationshipChange(state, link) if gone else change
+
+
+def take_over(entity: Any, row: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+    """Make an object outside the session stand for a stored row, with `values` as its pending changes."""
+    model = model_of(entity.__class__)
+    state = instance_state(entity)
+    for name in (row.keys() - values.keys()) & {*model.documents}:
+        setattr(entity, name, row[name])  # A `Mutable` value reports its changes only if it has been assigned.
+    state.dict.update({name: value for name, value in row.items() if name not in model.documents}, **values)
+    # SQLAlchemy considers 1 equal to True in a JSON value.
+    is_forced = {name: name in model.documents or is_sql(value.__class__) for name, value in values.items()}
+    key = model.mapper.identity_key_from_primary_key(tuple(row[name] for name in model.keys))
+    set_changes(state, key, row, {name: NO_VALUE if is_forced[name] else row[name] for name in values})
+    mutation_tracking.record_fingerprints(
+        entity, {name: mutation_tracking.fingerprint(row[name]) for name in model.documents if name in row}
+    )
+    if model.unlisted.isdisjoint(values):
+        model.hide_unlisted(entity)
+
+
+def show_stored(copy: Any, own: Any) -> None:
+    """Give a second object for a row the values of the session's, which has received and stored its changes."""
+    model = model_of(copy.__class__)
+    state = instance_state(copy)
+    row = {name: value for name, value in instance_state(own).dict.items() if name in model.columns}
+    take_over(copy, row | {name: deepcopy(row[name]) for name in model.documents if name in row}, {})
+    for link in model.mapper.relationships:
+        if originals_of(state).pop(link.key, ...) is not ...:
+            state.dict.pop(link.key, None)
+
+
+def unload_former_children(state: State) -> None:
+    """If the caller has given a stored object another key, drop the related objects of its former row."""
+    keys = model_of(state.class_).keys
+    if state.key and any(state.attrs[name].history.deleted for name in originals_of(state).keys() & keys):
+        for link in state.mapper.relationships:
+            if link.direction is not MANYTOONE and link.key not in originals_of(state):
+                state.dict.pop(link.key, None)
+
+
+def settle_backrefs(state: State) -> None:
+    """Keep a flush from warning that the session's objects refer to this one, whose own flush will link them."""
+    for change in RelationshipChange.find_all(state):
+        for member in change.added if change.backref else ():
+            if member.persistent and change.backref in originals_of(member):
+                backref = RelationshipChange(member, member.mapper.relationships[change.backref])
+                if backref.relationship.uselist and state in backref.added:
+                    backref.mark_stored([state])
+                elif backref.relationship.direction is MANYTOONE and backref.added == [state]:
+                    backref.settle(None)
+
+
+def list_assigned_collections(entity: Any) -> list[tuple[Any, list[Any]]]:
+    """Return the collections of a constructed object. They replace the stored ones, as in `Session.merge`."""
+    state = instance_state(entity)
+    links = () if state.has_identity else state.mapper.relationships
+    return [
+        (link, list_related(state.dict, link))
+        for link in links
+        if link.uselist and link.key in state.dict and not (link.viewonly or is_query(link))
+    ]
+
+
+def replace_single_children(session: Session, state: State) -> None:
+    """Make the one-to-one children of an object that has just taken over a row replace those of that row."""
+    for change in RelationshipChange.find_all(state):
+        link = change.relationship
+        if link.direction is ONETOMANY and not link.uselist:
+            stored = session.scalars(sa.select(link.entity).where(with_parent(state.obj(), link.class_attribute)))
+            keys = {child.key for child in change.current}
+            if former := [child for child in stored.unique(id) if instance_state(child).key not in keys]:
+                change.replace([instance_state(former[0])], change.current, is_loaded=True)
+                parents_of(instance_state(former[0]))[id(link)] = False
+
+
+def remove_other_members(wanted: Mapping[tuple[State, Any], list[Any]]) -> None:
+    for (state, link), members in wanted.items():
+        keys = {instance_state(member).key for member in members}
+        adapter: Any = collection_adapter(getattr(state.obj(), link.key))
+        for member in [member for member in adapter if instance_state(member).key not in keys]:
+            adapter.remove_with_event(member)
+
+
+def prepare_new(session: Session, entity: Any) -> None:
+    """Make an object one that the session inserts, and report a missing required value."""
+    model = model_of(entity.__class__)
+    state = instance_state(entity)
+    preparer = preparer_of(model)
+    columns = preparer.columns
+    join_keys.check_new(entity)
+    if state.has_identity:  # A Session would not insert an object that already has an identity.
+        make_transient(entity)
+    attributes = state.dict
+    for name in columns.fixed & attributes.keys():
+        del attributes[name]
+    for relationship in model.mapper.relationships:  # A dataclass's default of None must not clear the foreign key.
+        is_cleared = relationship.direction is MANYTOONE and attributes.get(relationship.key, ...) is None
+        if is_cleared and all(attributes.get(link.own_name) is not None for link in find_links(relationship)):
+            del attributes[relationship.key]
+            originals_of(state).pop(relationship.key, None)
+    if is_listened := has_insert_listener(model.mapper):  # The flush leaves the values of such a model unchecked.
+        preparer.check_assigned(entity)
+    missing = [name for name in columns.required if attributes.get(name) is None]
+    if missing and not (is_listened or events_of(session).before_flush):
+        parents = (known for known in model.mapper.relationships if attributes.get(known.key) is not None)
+        supplied = {link.own_name for relationship in parents for link in find_links(relationship)}
+        preparer.encode({name: None for name in model.columns if name in missing and name not in supplied})
+
+
+def load_generated(session: Session, entities: Sequence[Any], inserted: Collection[State]) -> None:
+    """Load the attributes that the database has set during a flush, and those that were never loaded."""
+    incomplete: list[Any] = []
+    for entity in entities:
+        state = instance_state(entity)
+        if missing := _missing_columns(state):
+            known = dict.fromkeys(missing if state in inserted else list_hidden(entity)) | get_hidden_values(entity)
+            state.dict.update({name: known[name] for name in (missing - state.expired_attributes) & known.keys()})
+            if _missing_columns(state):
+                incomplete.append(entity)
+    if incomplete:
+        reload_columns(session, incomplete, _missing_columns)
+    for entity in entities:
+        model_of(entity.__class__).hide_unlisted(entity)
+
+
+def _missing_columns(state: State) -> set[str]:
+    return model_of(state.class_).columns.keys() - state.dict.keys()
+
+
+def make_none_explicit(entity: Any) -> None:
+    """Make `put` store None as NULL in application columns. A Session would otherwise apply the column default."""
+    model = model_of(entity.__class__)
+    attributes = instance_state(entity).dict
+    for name in preparer_of(model).explicit_nulls & attributes.keys():
+        column = model.columns[name]
+        if attributes[name] is None and (column.default is not None or column.server_default is not None):
+            attributes[name] = sa.sql.expression.cast(sa.null(), column.type)
+
+
+def find_differences(model: ModelInfo[Any], values: Mapping[str, Any], row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that differ from those of the stored row."""
+
+    def differs(name: str, value: Any) -> bool:
+        if is_sql(value.__class__):
+            return True
+        if model.columns[name].type.compare_values(value, row[name]) is True:
+            is_json = name in model.documents and isinstance(model.columns[name].type, sa.JSON)
+            return is_json and not jsonb.same(value, row[name])
+        return name in model.documents or canonical(model, name, value) != canonical(model, name, row[name])
+
+    return {name: value for name, value in values.items() if differs(name, value)}
+
+
+def canonical(model: ModelInfo[Any], name: str, value: Any) -> Any:
+    """Normalize a value, so that an IP address or UUID given as a string equals the object read from the database."""
+    codec = model.values[name]
+    if value is None or name not in model.checked_columns or isinstance(value, (dict, list)):
+        return cast("Any", value)
+    try:
+        return codec.canonical(codec.send(value))
+    except InvalidInputError:  # Another application has stored a value that the library would reject.
+        return value
+
+
+def skip_moved_children(session: Session, given: Iterable[Any], reachable: Iterable[Any]) -> None:
+    """Discard the removal of each child whose row already has another parent.
+
+    A repository may see each side of a move in a separate call, whose flush would orphan or delete such a row.
+    """
+    requested = set(map(instance_state, given))
+    removals = defaultdict[RelationshipProperty[Any], dict[RelationshipChange, list[State]]](dict)
+    for state in map(instance_state, reachable):
+        for change in RelationshipChange.find_all(state):
+            if change.relationship.direction is ONETOMANY and state.has_identity:
+                orphans = [child for child in change.deleted if parents_of(child).get(id(change.relationship)) is False]
+                if children := [child for child in orphans if child.has_identity and child not in requested]:
+                    removals[change.relationship][change] = children
+    for relationship, group in removals.items():
+        parent_keys = _read_parent_keys(session, relationship, [child for batch in group.values() for child in batch])
+        for change, children in group.items():
+            key = _get_key(change.state)
+            if moved := [child for child in children if parent_keys[child] and key not in parent_keys[child]]:
+                _forget_removal(change, moved)
+
+
+def check_cascade(session: Session, entity: Any) -> None:
+    """Check that a delete cascade, which follows the stored rows, reaches no child that has left its parent in memory.
+
+    Raises:
+        InvalidInputError: The removal or move of a child has not been written.
+    """
+    pending = [instance_state(entity)]
+    seen = set(pending)
+    while pending:
+        state = pending.pop()
+        for relationship in state.mapper.relationships:
+            if not relationship.cascade.delete or not state.has_identity:
+                continue
+            change = RelationshipChange(state, relationship)
+            if _has_unwritten_removal(session, change):
+                field = f"{state.class_.__name__}.{relationship.key}"
+                raise InvalidInputError(
+                    f"the cascade would delete an object that was removed from {field} only in memory; update its "
+                    "new parent first, or pass the primary key to delete all stored children",
+                    field=field,
+                )
+            pending += [child for child in change.unchanged if child not in seen]
+            seen.update(change.unchanged)
+
+
+def _has_unwritten_removal(session: Session, change: RelationshipChange) -> bool:
+    kept: set[Any] = set()
+    for child in change.current:
+        # A detached child stays in its former parent's collection when it is assigned to another parent.
+        parent = parents_of(child).get(id(change.relationship), change.state)
+        if parent is not False and parent.key == change.state.key:
+            kept.add(child.key)
+    removed = [child for child in change.original if child.has_identity and child.key not in kept]
+    if not removed:
+        return False
+    key = _get_key(change.state)
+    return any(key in keys for keys in _read_parent_keys(session, change.relationship, removed).values())
+
+
+def _forget_removal(change: RelationshipChange, children: list[State]) -> None:
+    change.forget(children)
+    for child in children:
+        parents_of(child).pop(id(change.relationship), None)
+        if change.backref is not None and child.dict.get(change.backref) is None:
+            child.dict.pop(change.backref, None)
+            originals_of(child).pop(change.backref, None)
+
+
+def _read_parent_keys(
+    session: Session, relationship: RelationshipProperty[Any], children: Collection[State]
+) -> dict[State, set[Any]]:
+    """Return the primary keys of each child's stored parents.
+
+    The rows are not locked, because other writes lock a parent before its children and could deadlock with this one.
+    """
+    parent = model_of(relationship.parent.class_)
+    target = model_of(relationship.mapper.class_)
+    alias = aliased(parent.model, flat=True)
+    child_key = target.key_attributes  # The child has no alias, because `text()` in the join may name its table.
+    query = sa.select(*child_key, *(getattr(alias, name) for name in parent.keys))
+    query = query.select_from(alias).join(getattr(alias, relationship.key).of_type(target.model))
+    found = defaultdict[Any, set[Any]](set)
+    for row in session.execute(query.where(target.has_any_key([child.identity or () for child in children]))):
+        values: tuple[Any, ...] = tuple(row)
+        found[target.canonical_key(values[: len(child_key)])].add(parent.canonical_key(values[len(child_key) :]))
+    return {child: found[_get_key(child)] for child in children}
+
+
+def _get_key(state: State) -> Any:
+    return model_of(state.class_).canonical_key(state.identity or ())
+
+
+# Write objects that include several reads of one row, although a Session can hold only one object per row. One object
+# represents each row, and receives the changes of its duplicates. `Session.merge` is no substitute: it would
+# overwrite rows with stale columns, and pass copies to the listeners.
+class Duplicates(dict[State, State]):
+    """The representative of each duplicate."""
+
+    def merge(self, changes: Iterable[RelationshipChange]) -> None:
+        """Give the representatives the changes of their duplicates, and put them in their place in relationships.
+
+        Raises:
+            InvalidInputError: Two objects for one row have contradictory changes.
+        """
+        involved = {*self, *self.values()}
+        groups = defaultdict[tuple[State, RelationshipProperty[Any]], list[RelationshipChange]](list)
+        owners = defaultdict[tuple[State, str | None], list[State]](list)
+        for change in changes:
+            if not involved.isdisjoint([change.state, *change.current, *change.deleted]):
+                groups[self.get(change.state, change.state), change.relationship].append(change)
+                for item in self._represent(change.added):
+                    owners[item, change.backref].append(change.state)
+        parents: dict[tuple[State, RelationshipProperty[Any]], State] = {}
+        for (state, link), group in groups.items():
+            target = RelationshipChange(state, link)
+            if not (changed := [change for change in group if change.added or change.deleted or change.is_cleared]):
+                target.settle(self._represent(target.current))
+                continue
+            combine = self._combine_collections if link.uselist else self._combine_scalars
+            original, current = combine(target, changed, owners[state, link.key])
+            target.replace(original, current, is_loaded=any(change.is_loaded for change in [target, *changed]))
+            if link.direction is ONETOMANY or link.single_parent:
+                for item in involved.intersection(original).difference(current):
+                    parents_of(item)[id(link)] = False
+                for item in self._represent(item for change in changed for item in change.added):
+                    if parents.setdefault((item, link), state) is not state:
+                        raise _contradiction(state, link.key)
+        self._move_values(parents)
+
+    def _move_values(self, parents: dict[tuple[State, RelationshipProperty[Any]], State]) -> None:
+        for (item, link), state in parents.items():
+            parents_of(item)[id(link)] = state
+        for duplicate, representative in self.items():
+            _copy_columns(duplicate, representative)
+            parents_of(duplicate).clear()  # Otherwise, a later write would delete it as an orphan.
+
+    def _represent(self, states: Iterable[State]) -> list[State]:
+        return [*dict.fromkeys(self.get(state, state) for state in states)]
+
+    def _combine_scalars(
+        self, target: RelationshipChange, changes: list[RelationshipChange], owners: list[State]
+    ) -> tuple[list[State], list[State]]:
+        """Return the former and the new object. An assignment takes precedence over the None that a backref has set."""
+        assigned = self._represent(item for change in changes for item in change.added)
+        is_cleared = any(not change.current for change in changes)
+        if not assigned:  # A flush may have erased the assignment from the session's object.
+            assigned = self._represent(owners)
+        if len(assigned) > 1 or (assigned and is_cleared and target.backref is None):
+            raise _contradiction(target.state, target.relationship.key)
+        return self._represent(item for change in (target, *changes) for item in change.original), assigned
+
+    def _combine_collections(
+        self, target: RelationshipChange, changes: list[RelationshipChange], owners: list[State]
+    ) -> tuple[list[State], list[State]]:
+        """Return the former and the new members. Exchanging one for another read of its row changes nothing."""
+        added: set[State] = set()
+        removed: set[State] = set()
+        for change in changes:
+            before = {*self._represent(change.original)}
+            after = {*self._represent(change.current)}
+            removed |= before - after
+            # A backref cannot tell whether a many-to-many collection that is not loaded already has an item.
+            if change.relationship.key in change.state.dict or change.relationship.secondary is None:
+                added |= after - before
+        added.difference_update(self._represent(item for change in changes for item in change.deleted))
+        removed.difference_update(self._represent([*owners, *(item for change in changes for item in change.added)]))
+        known = self._represent(item for change in (target, *changes) for item in (*change.current, *change.deleted))
+        return [item for item in known if item not in added], [item for item in known if item not in removed]
+
+
+def _copy_columns(source: State, target: State) -> None:
+    columns = preparer_of(model_of(source.class_)).columns
+    names = [name for name in columns.writable & originals_of(source).keys() if source.attrs[name].history.added]
+    if names and (version := columns.version) and source.dict.get(version) != target.dict.get(version):
+        raise StaleDataError(f"two {source.class_.__name__} objects for one row have different versions")
+    for name in names:
+        value = source.dict[name]
+        if target.detached and name in originals_of(target) and target.dict.get(name, value) != value:
+            raise _contradiction(target, name)
+        set_attribute(target.obj(), name, value)
+        flag_modified(target.obj(), name)
+
+
+def _contradiction(state: State, name: str) -> InvalidInputError:
+    field = f"{state.class_.__name__}.{name}"
+    message = f"two changed objects for one row have different values of {field}; change only one of them"
+    return InvalidInputError(message, field=field)

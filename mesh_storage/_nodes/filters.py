@@ -1,0 +1,56 @@
+"""The filters that every method which selects nodes takes. `listing.py` converts them to SQL."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable
+from types import EllipsisType
+from typing import Literal, TypeAlias, TypedDict
+
+from mesh_storage._call_modes import Method
+from mesh_storage._mapping import validation
+from mesh_storage._nodes.selectors import Selector
+
+NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
+"""The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
+
+
+class NodeFilters(TypedDict, total=False):
+    """The keyword arguments that select nodes. A node must match all of them.
+
+    None matches NULL in `mesh_id`, `status` and `region_id`, so omit those to accept any value. The other filters
+    ignore None.
+    """
+
+    mesh_id: str | None
+    """Select the nodes of this mesh, or with None, the nodes without a mesh."""
+    status: str | Iterable[str] | None
+    """Select nodes with this status, or with one of these statuses. As on the command line, `connected` is short for
+    `STATUS_CONNECTED`."""
+    region_id: str | None
+    """Select the nodes in this region, or with None, the nodes without a region."""
+    name_contains: str | None
+    """Select nodes whose name contains this string, ignoring case. `%` and `_` match literally."""
+    selector: Selector | None
+    """Select nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes' syntax such as
+    `"site in (ams,fra),role=gateway,!retired"`."""
+    lost: bool | None
+    """If True, select the nodes that `node_states.mark_lost` has marked and that have not reported since. If False,
+    select all others, including those that have never reported."""
+
+
+def check_mesh_id(mesh_id: str | EllipsisType | None) -> dict[str, str | None]:
+    """Return the `mesh_id` argument of `get_by_name` as a filter, which is empty if the argument was omitted."""
+    return {} if mesh_id is ... else {"mesh_id": None if mesh_id is None else validation.text("mesh_id", mesh_id)}
+
+
+def takes_filters(method: Method) -> Method:
+    """Spell out `**filters` in a method's signature, for `help()`, mocks and the reference."""
+    signature = inspect.signature(method)
+    self, criteria, *options, _ = signature.parameters.values()
+    filters = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=..., annotation=hint.__forward_arg__)
+        for name, hint in NodeFilters.__annotations__.items()
+    ]
+    vars(method)["__signature__"] = signature.replace(parameters=[self, criteria, *filters, *options])
+    return method

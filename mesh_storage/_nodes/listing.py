@@ -1,0 +1,330 @@
+"""Convert named node filters and sort orders, such as `status=` and `"last_seen"`, to listing criteria."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
+from functools import cache
+from hashlib import blake2s
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.sql.expression import Grouping
+
+from mesh_storage._mapping import pagination, validation
+from mesh_storage._mapping.column_codecs import internal
+from mesh_storage._mapping.criteria_cache import Bound, Rows
+from mesh_storage._mapping.keyset import LIMIT, KeysetPosition, Listing
+from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._nodes.filters import NodeFilters
+from mesh_storage._nodes.selectors import Requirement, parse_selector
+from mesh_storage._postgres.index_access import seek_expression
+from mesh_storage._postgres.statement import IDENTITIES, Plan
+from mesh_storage._postgres.timestamps import MAX_TIME, MIN_TIME
+from mesh_storage.models import Node, NodeState
+from mesh_storage.models.column_types import as_status, clamp_timestamp_sql
+from mesh_storage.models.inspection import LABELS, table_of
+
+NODES = model_of(Node)
+
+_FILTERS = NodeFilters.__annotations__.keys()
+# Stored cursors record `region_id` before `mesh_id`, hence the reversed order.
+COLUMN_FILTERS = {
+    name: NODES.columns[attribute]
+    for name in sorted(_FILTERS, reverse=True)
+    for attribute in (name, f"mesh_{name}")
+    if attribute in NODES.columns and name != "status"
+}
+"""The filters that compare a column with a value. Each has its attribute's name, with or without the prefix `mesh_`."""
+
+_BY_ID = table_of(NodeState).alias("by_id")
+_BY_NAME = table_of(NodeState).alias("by_name")
+_NEVER = sa.literal_column("'-infinity'", sa.DateTime(timezone=True))
+_NAMESAKE = table_of(Node).alias("namesake")
+_HAS_NAMESAKE = (
+    sa.select(sa.true())
+    .where(seek_expression(_NAMESAKE.c.node_name, NODES.columns["name"]), _NAMESAKE.c.node_id != NODES.columns["id"])
+    .order_by(_NAMESAKE.c.node_name)
+    .limit(sa.literal_column("1"))
+    .correlate_except(_NAMESAKE)
+    .scalar_subquery()
+    .is_not(None)
+)
+
+_LABELS = table_of(Node).c[LABELS]
+_HAS_LABELS = _LABELS != sa.literal_column("'{}'")
+"""The predicate of the partial index, which the planner cannot derive from `@>`."""
+
+
+def _join_states(rows: Rows, *of_name: sa.ColumnElement[bool], is_distributed: bool) -> Rows:
+    matches = operator.eq if is_distributed else seek_expression  # Citus joins copies of the rows, without an index.
+    by_id = rows.outerjoin(_BY_ID, matches(_BY_ID.c.node_id, NODES.columns["id"]))
+    return by_id.outerjoin(_BY_NAME, sa.and_(matches(_BY_NAME.c.node_id, NODES.columns["name"]), *of_name))
+
+
+@cache
+def _join_unambiguous_states(rows: Rows, *, is_distributed: bool) -> Rows:
+    """Join each node to the state under its id and, if no other node has its name, to the state under its name."""
+    return _join_states(rows, ~_HAS_NAMESAKE, is_distributed=is_distributed)
+
+
+@cache
+def with_states(model: ModelInfo[Any], *, is_distributed: bool) -> Rows:
+    """Select each node with the states under its id and its name. The second key is NULL if the name is shared."""
+    key, *columns = _BY_NAME.c
+    own_key = sa.case((key.is_not(None) & ~_HAS_NAMESAKE, key)).label(internal("name_key"))
+    joined = _join_states(model.selected, is_distributed=is_distributed)
+    return joined.add_columns(*_BY_ID.c, own_key, *columns)
+
+
+@cache
+def _match_liveness(*, lost: bool, is_distributed: bool, is_only_filter: bool) -> sa.ColumnElement[bool]:
+    """Return the condition that the state which `with_state` yields for a node is, or is not, marked as lost."""
+    by_id, by_name = _BY_ID.c, _BY_NAME.c
+    is_newer = by_id.node_id.is_(None) | (by_name.updated_at > sa.func.coalesce(by_id.updated_at, _NEVER))
+    has_mark = (_is_marked(by_id) | _is_marked(by_name)).is_(True)  # Without one, namesakes make no difference.
+    uses_name = has_mark & by_name.node_id.is_not(None) & is_newer & ~_HAS_NAMESAKE
+    is_lost = sa.case((uses_name, _is_marked(by_name)), else_=_is_marked(by_id))
+    matches = is_lost.is_(True) if lost else is_lost.is_not(True)
+    if is_distributed:
+        # Citus rejects a correlated subquery on the states. NOT IN is avoided, because it cannot be planned as a join.
+        ids = _join_states(sa.select(NODES.columns["id"]), is_distributed=True)
+        return NODES.columns["id"].in_(ids.where(matches).correlate(None))
+    states: Any = sa.select(sa.true()).subquery()
+    for state, key in ((_BY_ID, "id"), (_BY_NAME, "name")):
+        states = states.outerjoin(state, state.c.node_id == NODES.columns[key])
+    looked_up = sa.select(matches).select_from(states).correlate(NODES.table).scalar_subquery().is_(True)
+    if not (lost and is_only_filter):
+        return looked_up
+    # Few nodes are lost, so one pass over the states saves two lookups for most nodes. An array is always hashed.
+    marked = table_of(NodeState).alias("marked")
+    keys = sa.select(sa.func.unnest(sa.func.array_agg(marked.c.node_id))).where(_is_marked(marked.c))
+    return sa.case((NODES.columns["id"].in_(keys) | NODES.columns["name"].in_(keys), looked_up), else_=sa.false())
+
+
+def _is_marked(state: Any) -> Any:
+    # On Citus, an earlier release's heartbeat does not clear `lost_at`.
+    return state.lost_at >= sa.func.coalesce(state.updated_at, _NEVER)
+
+
+def ambiguous_names(session: orm.Session, names: list[str]) -> set[str]:
+    """Return the given names that several nodes have.
+
+    The query selects from the table instead of the model, so that it also counts nodes that loader criteria hide.
+    """
+    name = NODES.columns["name"]
+    return {*session.scalars(sa.select(name).where(name.in_(names)).group_by(name).having(sa.func.count() > 1))}
+
+
+def _time(sql: str) -> sa.Column[Any]:
+    """Return a timestamp expression in the form that the index uses. It is never NULL, and missing values sort last."""
+    return sa.Column(sa.quoted_name(clamp_timestamp_sql(sql), quote=False), sa.DateTime(timezone=True), nullable=False)
+
+
+_ORDERS: dict[str, Any] = {
+    "id": None,
+    "name": Node.name,
+    "created": _time("nodes.created"),
+    "last_seen": _time("greatest(by_id.updated_at, by_name.updated_at)"),
+}
+_SCAN_LIMIT = sa.literal_column("10000", sa.Integer)
+_MICROSECOND = timedelta(microseconds=1)
+
+
+def _is_after_id(condition: Any) -> bool:
+    comparison: Any = condition.element if condition.__class__ is Grouping else condition
+    return getattr(comparison, "operator", None) is operator.gt and comparison.left.compare(Node.id.expression)
+
+
+def _check_status(given: NodeFilters) -> tuple[dict[str, Any], Sequence[str | None]]:
+    """Return the filter as a cursor records it, and the stored values that match it."""
+    if "status" not in given:
+        return {}, []
+    if (status := given["status"]) is None:
+        return {"status": None}, [None]
+    values = [status] if isinstance(status, str) else validation.many("status", status)
+    names = sorted({validation.text("status", value, 255) for value in values})
+    filters: dict[str, Any] = {"status": names[0]} if isinstance(status, str) else {"statuses": names}
+    # The given spelling still matches, because an application may have relaxed the column's constraint.
+    return filters, sorted({*names, *map(as_status, names)})
+
+
+def _check_values(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Reject unknown filters, and return the validated values of those in `COLUMN_FILTERS`."""
+    if unknown := given.keys() - _FILTERS:
+        name = min(unknown)
+        raise TypeError(f"a node method got an unexpected keyword argument {name!r}; filter by {', '.join(_FILTERS)}")
+    return {name: _check_value(name, given[name]) for name in COLUMN_FILTERS if name in given}
+
+
+def _check_value(name: str, value: object) -> Any:
+    if value is None:
+        return None
+    column = COLUMN_FILTERS[name]
+    is_text = isinstance(column.type, sa.String)
+    return validation.text(name, value) if is_text else validation.of_column(name, column).one(value)
+
+
+class NodeListing(Listing[M]):
+    """A listing of the nodes that match all of the given filters."""
+
+    def __init__(
+        self,
+        model: ModelInfo[M],
+        criteria: Iterable[Any],
+        order_by: Any,
+        given: NodeFilters,
+        *,
+        selected: Rows | None = None,
+        is_paged: bool = True,
+        is_distributed: bool = False,
+    ) -> None:
+        self.criteria = [*criteria]
+        self._is_distributed = is_distributed
+        own_criteria = self.criteria[:]
+        filters, statuses = _check_status(given)
+        compared = _check_values(given)
+        values = {name: [value] for name, value in compared.items()} | ({"status": statuses} if filters else {})
+        filters |= compared
+        if (name_contains := given.get("name_contains")) is not None:
+            filters["name_contains"] = validation.text("name_contains", name_contains, 255, empty=True)
+        if name_contains:
+            part = sa.select(sa.func.lower(filters["name_contains"])).scalar_subquery()
+            self.criteria.append(sa.func.strpos(sa.func.lower(Node.name).collate("C"), part) > sa.literal_column("0"))
+        requirements = [] if (selector := given.get("selector")) is None else parse_selector(selector)
+        if requirements:
+            filters["selector"] = sorted(map(repr, map(tuple, requirements)))
+            self.criteria += _build_label_criteria(requirements)
+        if (lost := given.get("lost")) is not None:
+            filters["lost"] = validation.flag("lost", lost)
+            is_only_filter = len(filters) == 1 and not own_criteria
+            self.criteria.append(
+                _match_liveness(lost=lost, is_distributed=is_distributed, is_only_filter=is_only_filter)
+            )
+        self._uses_label_index = _can_use_label_index(requirements)
+        self._named = order_by if isinstance(order_by, str) else "id" if order_by is None else None
+        if self._named not in _ORDERS:
+            self._named = None
+        indexed = {"id": {"status", "region_id", "mesh_id"}, "name": {"mesh_id"}, "created": set[str]()}
+        if given.get("mesh_id", "") is None:
+            indexed["id"].remove("mesh_id")  # That index omits the nodes without a mesh.
+        # For a selector that no index supports, reading the nodes in sort order is the best plan.
+        narrowing = set(filters) if self._uses_label_index else filters.keys() - {"selector"}
+        if len(statuses) > 1:
+            narrowing.add("statuses")
+        # On Citus, `_part` would evaluate the subquery of `lost` as a column, which takes quadratic time.
+        self._may_walk_far = lost is None and not indexed.get(self._named or "", narrowing).issuperset(narrowing)
+        narrowing.discard("lost")
+        has_index = len(narrowing) <= 1 and narrowing <= indexed.get(self._named or "", set())
+        # Criteria of the caller can use that index only if they select by its sort key.
+        is_keyed = not narrowing and self._named in ("id", "name") and model.is_keyed(own_criteria, self._named)
+        continues = self._named == "id" and all(map(_is_after_id, own_criteria))
+        self._by_index = bool(self._named) and has_index and (is_keyed or continues or not own_criteria)
+        self._index_plan = Plan.LISTING if own_criteria and not continues else Plan.PAGE
+        self._counts_by_index = self._by_index or not own_criteria  # A count has no sort order that could mislead.
+        self._leading = [NODES.columns[name] for name in narrowing if self._by_index]
+        for name, allowed in values.items():
+            column = COLUMN_FILTERS.get(name, NODES.columns["status"])
+            matches = seek_expression if self._by_index and None not in allowed else operator.eq
+            self.criteria.append(matches(column, allowed[0]) if len(allowed) == 1 else column.in_(allowed))
+        joined = self._join_last_seen(model.selected) if self._named == "last_seen" else selected
+        super().__init__(model, self.criteria, _ORDERS.get(self._named or "", order_by), joined, is_paged=is_paged)
+        self._unfiltered_order = None if filters else self._order
+        self._order = repr((self._named or self._order, filters))
+
+    def count(self) -> Bound:
+        """Return the query for the number of matching nodes."""
+        form = self._expressions.form
+        kind = "count", self._by_index, self._counts_by_index
+        if kind not in self._pages:
+            rows = self.model.selected.where(*self._expressions.conditions(self.model.selected))
+            counted = rows.with_only_columns(sa.true()).order_by(*self._leading).subquery()
+            query = sa.select(sa.func.count()).select_from(counted)
+            self._pages[kind] = self.model.query(query, form, plan=Plan.LISTING if self._counts_by_index else Plan.FREE)
+        return self._pages[kind].bound({IDENTITIES: None}, form)
+
+    def rows(self, limit: int | None, for_update: ForUpdate, *, offset: int = 0, is_ordered: bool = True) -> Bound:
+        """Return the query for a list. The first nodes that match a selector are read like a page; see `_part`."""
+        if self._uses_label_index and self._may_walk_far and limit and not offset and not for_update:
+            return self.page(None, limit)
+        return super().rows(limit, for_update, offset=offset, is_ordered=is_ordered)
+
+    def after(self, cursor: str) -> KeysetPosition:
+        """Decode a pagination cursor into a sort key. Cursors that mark only the sort order are also accepted."""
+        position = pagination.decode(cursor)
+        mark = blake2s(self._order.encode(), digest_size=6).hexdigest()
+        match self._named, position:
+            case "id", (str(),):
+                return position
+            case "name", (found, str(name)) if found == mark:
+                return name, "z" * 11  # This value sorts after every node id.
+            case (("created" | "last_seen"), (found, int(microseconds), str(node_id))) if found == mark:
+                validation.integer("after", microseconds, 0, (MAX_TIME - MIN_TIME) // _MICROSECOND)
+                return (MIN_TIME + microseconds * _MICROSECOND).isoformat(), node_id
+            case _:
+                return super().after(cursor)
+
+    def _accepted_marks(self, place: KeysetPosition) -> list[str]:
+        """Return the checksums that a valid cursor may have.
+
+        The second checksum matches the stored cursors of a plain model listing, which has no node filters.
+        """
+        return [self._mark(place), self._mark(place, self._unfiltered_order)]
+
+    def _entities(self) -> Rows:
+        return self._join_last_seen(self.model.entities) if self._named == "last_seen" else self.model.entities
+
+    def _join_last_seen(self, rows: Rows) -> Rows:
+        return _join_unambiguous_states(rows, is_distributed=self._is_distributed)
+
+    def _sort(self, rows: Rows, order: list[Any]) -> Rows:
+        """Sort by the columns of the filter's index. Within a mesh, a name is unique without the id."""
+        return rows.order_by(*self._leading, order[0]) if self._leading else rows.order_by(*order)
+
+    def _choose_plan(self) -> Plan:
+        return self._index_plan if self._by_index else Plan.FREE
+
+    def _is_plain(self) -> bool:
+        return False
+
+    def _purpose(self) -> object:
+        return self._may_walk_far, self._by_index
+
+    def _part(self, rows: Rows, conditions: list[Any], order: list[Any]) -> Any:
+        """Build the query for one page. If no index covers both the sort order and the filters, use two steps.
+
+        The first step scans the next 10,000 nodes in sort order. If too few of those nodes match, the second step finds
+        all matching nodes and sorts them. The ORDER BY of the second step is written so that it cannot use an index.
+        """
+        if not self._may_walk_far or not conditions:
+            return super()._part(rows, conditions, order)
+        if self._named == "id":  # A direct `with_state` continues with `Node.id > last`, so the scan must start there.
+            rows = rows.where(*filter(_is_after_id, conditions))
+        matches = sa.and_(*conditions)
+        ahead = rows.add_columns(matches.label(internal("matches"))).order_by(*order).limit(_SCAN_LIMIT).subquery()
+        near = sa.select(*list(ahead.c)[:-1]).where(ahead.c[internal("matches")]).limit(LIMIT).cte()
+        enough = sa.select(sa.func.count() == LIMIT).select_from(near).scalar_subquery()
+        far = rows.where(matches, ~enough).order_by(matches, *order).limit(LIMIT)
+        return sa.union_all(near.select().where(enough), far)
+
+
+def _can_use_label_index(requirements: Sequence[Requirement]) -> bool:
+    """Return whether the index on labels can find the nodes that meet one of the requirements."""
+    return any(requirement.values is not None and not requirement.is_negated for requirement in requirements)
+
+
+def _build_label_criteria(requirements: Sequence[Requirement]) -> list[Any]:
+    criteria: list[Any] = [_HAS_LABELS] if _can_use_label_index(requirements) else []
+    for key, values, is_negated in requirements:
+        if values is None:
+            matches = _LABELS.bool_op("?")(sa.literal(key, sa.Text))
+        elif len(values) == 1:
+            matches = _LABELS.bool_op("@>")(sa.literal({key: values[0]}, JSONB))
+        else:
+            choices = sa.literal([{key: value} for value in values], ARRAY(JSONB, dimensions=1))
+            matches = _LABELS.bool_op("@>")(sa.any_(choices))
+        criteria.append(~matches if is_negated else matches)
+    return criteria

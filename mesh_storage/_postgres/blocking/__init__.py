@@ -1,0 +1,1 @@
+"""Blocking connections, which the sync API, the schema tools and backups use."""

@@ -1,0 +1,21 @@
+"""Wait for the server in a thread, using psycopg's own wait function."""
+
+from __future__ import annotations
+
+import select
+
+from mesh_storage._postgres.adapters.psycopg_calls import wait, wait_poll
+
+MAY_BLOCK_MS = 5
+"""Milliseconds that a thread may block on the socket before it checks its deadline."""
+
+
+class SocketWaiter:
+    """Waits for I/O on the socket of one connection."""
+
+    def __init__(self) -> None:
+        # psycopg chooses its function at import. If gevent has patched since then, it would block all greenlets.
+        self.wait = wait_poll if select.select.__module__.startswith("gevent") else wait
+
+    def close(self) -> None:
+        """Do nothing. Only the async API has to unregister the socket from an event loop."""

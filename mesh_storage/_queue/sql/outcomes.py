@@ -1,0 +1,245 @@
+"""SQL statements that store and list outcomes of deliveries that expired or were acknowledged with a result.
+
+A distributed database stores an outcome in its receiver's shard. If it was distributed before revision 0036, outcomes
+stay on the coordinator until `distribute` runs again, so the statements for Citus work with both layouts.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cache, lru_cache
+from typing import Literal
+
+from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
+from mesh_storage._postgres.index_access import as_filter
+from mesh_storage._postgres.insert_template import InsertTemplate
+from mesh_storage._postgres.statement import Row, Statement, StatementVariants
+from mesh_storage._queue.sql.claim import HAS_EXPIRED
+from mesh_storage._queue.sql.common import ByReceivers, find_messages, is_listed, statement
+from mesh_storage._queue.sql.settle import join_leases, lease_rows, unnest_rows
+from mesh_storage._queue.types import Delivery, State, get_message_id
+from mesh_storage.models.delivery_tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The outcome or current delivery state of a message for one receiver."""
+
+    receiver: str
+    """The name of the receiver."""
+    state: Literal["done", "expired"] | State
+    """`done`, `expired`, or the state of the unacknowledged delivery, such as `dead`."""
+    result: bytes | None
+    """The result that the receiver passed when it acknowledged the delivery."""
+    reason: str | None
+    """The reason why the delivery was dead-lettered."""
+    at: datetime | None
+    """The server time when the delivery was acknowledged, expired or was dead-lettered. None while it is pending."""
+
+
+def insert_outcomes(clock: str, *, at: str = "NULL", copied: Mapping[str, str] | None = None) -> InsertTemplate:
+    """Return the INSERT of outcomes. `at` overrides the time, and `copied` maps further columns to their SQL.
+
+    It overwrites the outcome of an earlier message that had the same id, and was deleted without using this library.
+    """
+    # An outcome that seems older than its message is not listed, and a Citus server with a faster clock may have dated
+    # the message. A token is the time of a claim, which is never before the delivery was due.
+    settled_at = f"coalesce({at}, greatest({clock}, to_timestamp(CAST(:token AS bigint) / 1e6::float)))"
+    values = {"token": ":token", "state": ":state", "result": ":result", "settled_at": settled_at, **(copied or {})}
+    replaced = ", ".join(f"{name} = excluded.{name}" for name in values)
+    return InsertTemplate(
+        f"INSERT INTO mesh_outcomes (receiver, message_id, {', '.join(values)})",
+        f":receiver, :message_id, {', '.join(values.values())}",
+        f"ON CONFLICT (message_id, receiver) DO UPDATE SET {replaced}",
+    )
+
+
+@lru_cache(maxsize=16)
+def build_keep(*tenant_columns: str) -> Statement:
+    """Return the statement that stores outcomes, and copies the quoted `tenant_columns` from the JSON `:delivery`."""
+    names = [name.replace(":", r"\:") for name in tenant_columns]
+    delivery = "jsonb_populate_record(CAST(NULL AS mesh_outcomes), CAST(given.delivery AS jsonb))"
+    copied = {name: f"({delivery}).{name}" for name in names}
+    columns = ("receiver", "message_id", "token", "at", *(["delivery"] if copied else []))
+    insert = insert_outcomes(CLOCK_TIMESTAMP, at="given.at", copied=copied)
+    return statement(insert.render_select(unnest_rows("given", *columns), *columns))
+
+
+KEEP = build_keep()
+# The session that removes an expired delivery may act for no tenant or for another one, so the default of a tenant
+# column would be wrong. Other columns keep their defaults, because a copied serial number or time would be wrong too.
+TENANT_COLUMNS = statement(
+    f"""
+    SELECT array_agg(quote_ident(o.attname) ORDER BY o.attnum) FROM pg_attribute AS o
+    JOIN pg_attribute AS d ON d.attrelid = 'mesh_deliveries'::regclass AND d.attname = o.attname
+    WHERE o.attrelid = 'mesh_outcomes'::regclass AND o.attnum > {len(OUTCOMES.columns)} AND NOT o.attisdropped
+    AND o.attgenerated = '' AND (
+        EXISTS (
+            SELECT FROM pg_depend WHERE classid = 'pg_policy'::regclass AND refclassid = 'pg_class'::regclass
+            AND (refobjid, refobjsubid) IN ((o.attrelid, o.attnum), (d.attrelid, d.attnum)) OFFSET 0
+        ) OR EXISTS (
+            SELECT FROM pg_attrdef WHERE adrelid = o.attrelid AND adnum = o.attnum
+            AND strpos(pg_get_expr(adbin, adrelid), 'current_setting') > 0 OFFSET 0
+        )
+    )
+    """
+)
+"""Selects an array of the quoted names of the application's tenant columns, or NULL."""
+
+
+@cache
+def select_as_json(*, many_receivers: bool) -> Statement:
+    return statement(
+        f"""
+        SELECT d.receiver, d.message_id, CAST(to_jsonb(d) AS text)
+        FROM mesh_deliveries AS d, {join_leases(many_receivers=many_receivers)}
+        """
+    )
+
+
+def _build_lookup(sql: str) -> ByReceivers:
+    """Build both variants of a query in which `{outcome}` is the stored outcome of a row of `{leases}`."""
+
+    @cache
+    def build(*, many_receivers: bool) -> Statement:
+        receiver = "lease.receiver" if many_receivers else "CAST(:receiver AS text)"
+        outcome = f"mesh_outcomes WHERE message_id = lease.message_id AND receiver = {receiver}"
+        return statement(
+            sql.format(receiver=receiver, leases=lease_rows(many_receivers=many_receivers), outcome=outcome)
+        )
+
+    return build
+
+
+lock_writable = _build_lookup(
+    """
+    SELECT {receiver}, lease.message_id, lease.token FROM {leases}
+    WHERE (SELECT token FROM {outcome}) IS NULL OR EXISTS (SELECT FROM {outcome} FOR UPDATE SKIP LOCKED)
+    """
+)
+"""Locks the existing outcome rows that `KEEP` will replace. Returns the given deliveries whose outcomes can be written
+without waiting for a lock."""
+select_answered = _build_lookup(
+    """
+    SELECT {receiver}, lease.message_id, o.result = :result FROM {leases}
+    CROSS JOIN LATERAL (SELECT result FROM {outcome} AND token = lease.token AND state = 'done' LIMIT 1) AS o
+    """
+)
+"""Selects the given deliveries that were already acknowledged with a result. Each row also reports whether the stored
+result equals `:result`."""
+_AFTER_RECEIVER = f"""
+    {MESSAGE_OF_RESULTS} = :message_id AND {HAS_LISTED_MESSAGE} AND receiver COLLATE "C" > :after
+    ORDER BY receiver COLLATE "C" LIMIT :limit
+"""
+_OPEN_STATE = f"""CASE
+    WHEN {HAS_EXPIRED} THEN 'expired' WHEN state IN ('dead', 'waiting') THEN state
+    WHEN available_at <= statement_timestamp() THEN 'due' WHEN state = 'queued' THEN 'delayed' ELSE state
+END"""
+_IS_CURRENT = "(settled_at < :stored_at) IS NOT TRUE"
+OPEN = statement(
+    f"""
+    SELECT receiver, {_OPEN_STATE}, NULL, reason, CASE WHEN {HAS_EXPIRED} THEN expires_at ELSE dead_at END
+    FROM mesh_deliveries AS d WHERE {_AFTER_RECEIVER}
+    """,
+)
+# The cast keeps a prepared statement valid when `distribute` changes the column's type.
+SETTLED = statement(
+    f"""
+    SELECT CAST(receiver AS text), state, result, NULL, settled_at FROM mesh_outcomes
+    WHERE {_IS_CURRENT} AND {_AFTER_RECEIVER}
+    """,
+)
+"""Lists the stored outcomes of a message, excluding the outcomes of an earlier message with the same id."""
+_OPEN_STATES = f"SELECT receiver, {_OPEN_STATE} AS state FROM mesh_deliveries WHERE message_id = :message_id"
+
+
+def _count(open_states: str) -> Statement:
+    return statement(
+        f"""
+        SELECT state, count(*) FROM (
+            SELECT coalesce(min(settled), min(state)) AS state FROM (
+                SELECT receiver, state, NULL AS settled FROM {open_states}
+                UNION ALL SELECT receiver, NULL, state FROM mesh_outcomes
+                WHERE message_id = :message_id AND {_IS_CURRENT}
+            ) AS either GROUP BY receiver
+        ) AS receivers GROUP BY state ORDER BY state
+        """
+    )
+
+
+COUNT = _count(f"({_OPEN_STATES}) AS unsettled")
+"""Counts a message's receivers by state, in one snapshot."""
+OPEN_STATES = statement(f"SELECT array_agg(receiver), array_agg(state) FROM ({_OPEN_STATES} OFFSET 0) AS unsettled")
+COUNT_GIVEN = _count(unnest_rows("unsettled", "receiver", "state"))
+"""The variant of `COUNT` for a distributed database, which takes the result of `OPEN_STATES`."""
+_EXPIRED = f"FROM mesh_deliveries WHERE {HAS_EXPIRED} ORDER BY expires_at LIMIT :limit"
+EXPIRED = statement(f"SELECT receiver, message_id, token {_EXPIRED}")
+
+
+def _build_search(rows: str, is_wanted: str) -> Statement:
+    """Return the query for the number of `rows`, and for arrays that identify the first `:wanted` matching ones."""
+    names = ("receiver", "message_id", "token")
+    arrays = ", ".join(f"(array_agg({name}) FILTER (WHERE {is_wanted}))[1\\:CAST(:wanted AS int)]" for name in names)
+    return statement(f"SELECT count(*), {arrays} FROM ({rows}) AS d")
+
+
+def _select_own(receiver: str) -> str:
+    return " UNION ALL ".join(
+        f"(SELECT * FROM mesh_deliveries WHERE {is_listed(state, receiver)} ORDER BY receiver, seq LIMIT :limit)"
+        for state in ("'queued'", "'leased'", "'waiting'")
+    )
+
+
+# The array is wrapped in a subquery, so that the server builds a hash table of the receivers.
+SEARCH_EXPIRED = _build_search(f"SELECT * {_EXPIRED}", "receiver = ANY (SELECT unnest(:receiver))")
+"""Searches the first `limit` expired deliveries for those of the receivers."""
+
+
+@cache
+def search_own(*, many_receivers: bool) -> Statement:
+    """Return the query that searches `:limit` deliveries of the receivers for the expired ones."""
+    of_each = f"SELECT own.* FROM unnest(:receiver) AS name, LATERAL ({_select_own('name')}) AS own LIMIT :limit"
+    return _build_search(of_each if many_receivers else _select_own(":receiver"), HAS_EXPIRED)
+
+
+_SAMPLE = "mesh_outcomes TABLESAMPLE SYSTEM (least(100, 100 * 2.0 ^ {} / greatest({}, 1))::real)"
+_SHARD_SIZE = "(SELECT pg_relation_size(tableoid) FROM mesh_outcomes LIMIT 1)"  # The coordinator's table is empty.
+SOME = StatementVariants(
+    single_server=statement(
+        "SELECT DISTINCT message_id FROM " + _SAMPLE.format(20, "pg_relation_size('mesh_outcomes')")
+    ),
+    # The limit matters if other shards are much larger than the measured one.
+    distributed=statement(f"SELECT message_id FROM {_SAMPLE.format(16, _SHARD_SIZE)} ORDER BY random() LIMIT 10000"),
+)
+"""Selects message ids from a random sample of the outcomes: about 1 MiB, or 64 KiB of each shard. Scanning the whole
+table on every run would be slow."""
+_FORGOTTEN = "FROM mesh_outcomes WHERE message_id = ANY(:id) AND settled_at < CAST(:before AS timestamptz)"
+FORGET = StatementVariants(
+    single_server=statement(
+        f"DELETE FROM mesh_outcomes WHERE ctid = ANY(ARRAY(SELECT ctid {_FORGOTTEN} ORDER BY message_id LIMIT :limit))"
+        f" AND {as_filter('message_id = ANY(:id) AND settled_at < :before')}"
+    ),
+    distributed=statement(
+        f"""
+        WITH first AS MATERIALIZED (SELECT message_id, receiver {_FORGOTTEN} LIMIT :limit)
+        DELETE {_FORGOTTEN} AND {as_filter("(message_id, receiver) IN (SELECT * FROM first)")}
+        """
+    ),
+)
+"""Deletes up to `limit` outcomes of the given messages."""
+STORED = statement(f"SELECT statement_timestamp(), ARRAY({find_messages('id')})")
+"""Selects the current time, and an array of the given message ids that exist in `mesh_messages`."""
+
+
+def claims(deliveries: Sequence[Delivery]) -> dict[str, object]:
+    return {
+        "receiver": [delivery.receiver for delivery in deliveries],
+        "message_id": [get_message_id(delivery) for delivery in deliveries],
+        "token": [delivery.token for delivery in deliveries],
+    }
+
+
+def of_removed(rows: Sequence[Row]) -> dict[str, object]:
+    """Return the parameters of `KEEP` for expired deliveries that were removed."""
+    receivers, ids, _, _, tokens, times = map(list, zip(*rows, strict=True))
+    return {"receiver": receivers, "message_id": ids, "token": tokens, "at": times, "state": "expired", "result": None}

@@ -1,0 +1,195 @@
+"""The loop that implements `watch`. It waits for changes, retries during outages, and yields batches."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterator
+
+from mesh_storage._changes.cursor import BEGINNING, Cursor, decode
+from mesh_storage._changes.spool import Spool
+from mesh_storage._changes.sql import LARGEST_WHOLE, ChangeQuery
+from mesh_storage._changes.types import Batch, Watchable, name_of
+from mesh_storage._kv.lease_timer import CampaignStoppedError, LeaseTerm, get_held_leases
+from mesh_storage._postgres.channels import choose_watch_channels
+from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.outage import track_watch
+from mesh_storage._queue.consumer_options import Stop, check_stop
+from mesh_storage._util import clock
+from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
+from mesh_storage.aio._changes.feed import AsyncFeed, AsyncFollower, Reading
+from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening, yield_to_leader
+from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError
+from mesh_storage.aio.repositories.changes import AsyncChangeReader
+from mesh_storage.errors import ClosedError, MeshStorageError, SchemaMismatchError
+
+_BOOKMARK_S = 300.0
+"""Seconds without changes after which the watch yields an empty batch with a new cursor. The new cursor keeps an idle
+watcher from falling behind the retention period of the change log."""
+_CLOSE_CHECK_S = 0.25
+
+_READING = TransactionOptions(read_only=True, isolation="repeatable read", overflow=True)
+
+
+class AsyncWatch:
+    """Watches a set of tables of one storage for changes."""
+
+    def __init__(
+        self,
+        storage: object,
+        pool: AsyncPool,
+        aggregates: tuple[Watchable, ...],
+        *,
+        prefix: str,
+        after: str | None,
+        poll: Duration,
+        stop: Stop | None = None,
+        reports_expiry: bool = False,
+    ) -> None:
+        self._storage = storage  # This reference keeps the bundled server running.
+        self._pool = pool
+        self._reader = AsyncChangeReader(aggregates, prefix, reports_expiry=reports_expiry)
+        self.follower = AsyncFollower(self._reader, decode("after", after))
+        self.interval = check_seconds("poll", poll, MAX_POLL_S)
+        self._stop = check_stop(stop)
+        self._leases: tuple[LeaseTerm, ...] = ()
+        self._feed: AsyncFeed | None = None
+        self._is_interrupted = False
+        if pool.observer is not None:
+            pool.observer.track_watch(self, ",".join(sorted(set(map(name_of, aggregates)))))
+
+    @property
+    def seen_at(self) -> float | None:
+        """The `clock.now()` time up to which the caller has seen all changes, or None before the first query."""
+        return self.follower.seen_at
+
+    def start(self) -> AsyncGenerator[Batch, None]:
+        """Return the batches, which depend on the leases around this call and around their first iteration."""
+        self._leases = get_held_leases()
+        return self._iterate()
+
+    async def _iterate(self) -> AsyncGenerator[Batch, None]:
+        self._leases += get_held_leases()
+        if any(term.is_stopping for term in self._leases):  # A loop that restarts its watch would never end.
+            await yield_to_leader(*self._leases)
+            raise CampaignStoppedError
+        self.follower.is_impatient = self._stop is not None or bool(self._leases)
+        outage = track_watch()
+        bookmark = clock.now() + _BOOKMARK_S
+        self.follower.seen_at = clock.now()
+        try:
+            while await self._may_continue():
+                with Spool() as spool:
+                    try:
+                        reading = await self.read(spool)
+                    except ClosedError:
+                        return
+                    except MeshStorageError as error:
+                        await self.sleep(0.0 if isinstance(error, WaitersBusyError) else outage.pause(error))
+                        continue
+                    outage.over()
+                    if not len(spool) and (self.follower.cursor is None or clock.now() >= bookmark):
+                        spool.append([])
+                    if len(spool):
+                        bookmark = clock.now() + _BOOKMARK_S
+                    for batch in self.parts(reading, spool):
+                        if not await self._may_continue():
+                            return
+                        yield batch
+                await self.wait(bookmark)
+        finally:
+            self.leave()
+
+    async def wait(self, until: float) -> bool:
+        """Wait until a `clock.now()` time, and return whether `read` may find changes before then."""
+        if self._should_end():
+            return self._pool.closed
+        self._pool.check_caller()
+        if self._feed is None or self._feed.process.is_inherited:
+            key = self._reader.sharing_key, self.interval
+            channels = choose_watch_channels(self._reader.list_tables())
+            feed: AsyncFeed = self._pool.feeds.setdefault(key, AsyncFeed(self._pool, channels, self.interval))
+            feed.listen(self.follower)
+            self._feed = feed
+        await self._feed.wait(self.follower, until, self._should_end, self._check_interval)
+        return self.follower.is_woken or self._pool.closed
+
+    async def sleep(self, seconds: float) -> None:
+        await interruptible_sleep(self._should_end, seconds, self._check_interval)
+
+    def interrupt(self) -> None:
+        """End the current and all later waits."""
+        self._is_interrupted = True
+        if self._feed is not None:
+            self._feed.interrupt(self.follower)
+
+    def leave(self) -> None:
+        stop_listening(self._pool, self.follower)
+
+    async def read(self, spool: Spool) -> Reading:
+        """Write the changes since the cursor to an empty spool, from which `parts` reads them."""
+        follower = self.follower
+        received, follower.received = follower.received, None
+        follower.is_woken = False
+        if received is not None:
+            reading, rows = received
+            spool.append(rows)
+            return reading
+        async with self._pool.limit_waiters("watches"):
+            if self._feed is not None:
+                self._feed.begin_read(follower)
+            started = clock.now()
+            try:
+                return Reading(started, *await self._query(spool))
+            except SchemaMismatchError:  # This error is raised before any row has been spooled.
+                # A migration may have dropped a column of an application table, so retry with the current columns.
+                if not self._reader.forget():
+                    raise
+                return Reading(started, *await self._query(spool))
+
+    def parts(self, reading: Reading, spool: Spool) -> Iterator[Batch]:
+        """Yield the spooled changes as batches. The cursor advances only after the last batch has been consumed."""
+        follower = self.follower
+        for number, rows in enumerate(spool, start=1):
+            more = number < len(spool)
+            changes = self._reader.visible.filter(reading.query.changes(rows))
+            if changes or not rows or len(spool) > 1:
+                yield Batch(changes, str((follower.cursor or BEGINNING) if more else reading.cursor), more)
+        follower.had_changes = bool(len(spool))
+        follower.advance(reading)
+
+    async def _query(self, spool: Spool) -> tuple[ChangeQuery, Cursor]:
+        """Write the changed rows to the spool, and return the query that decodes them and the new cursor."""
+        since = self.follower.cursor
+        async with await self.follower.acquire(self._pool) as transaction:
+            query, now, rows = await self._reader.read(transaction, since, LARGEST_WHOLE + 1)
+        # Write all rows of a large batch to the spool before returning. The transaction can then end before the caller
+        # starts to process the batch.
+        if rows is None:
+            async with await self._pool.acquire(_READING) as transaction:
+                return await self._reader.read_into(spool, transaction, since)
+        if rows:
+            spool.append(rows)
+        return query, now
+
+    @property
+    def _check_interval(self) -> float:
+        return STOP_CHECK_S if self.follower.is_impatient else _CLOSE_CHECK_S
+
+    def _is_stopped(self) -> bool:
+        is_set = self._stop is not None and self._stop.is_set()
+        return is_set or any(term.is_stopping for term in self._leases)
+
+    def _should_end(self) -> bool:
+        if not self.follower.is_impatient:
+            return self._pool.closed or self._is_interrupted
+        return self._pool.closed or self._is_stopped() or any(term.is_lost for term in self._leases)
+
+    async def _may_continue(self) -> bool:
+        """Return False after a stop request, and raise `ConflictError` if a lease was lost."""
+        if not self._should_end():
+            return True
+        await yield_to_leader(*self._leases)
+        if self._is_stopped():
+            return False
+        for term in self._leases:
+            term.raise_if_lost()
+        return True

@@ -1,0 +1,1 @@
+"""Leases, and the loops that run under one."""

@@ -1,0 +1,1 @@
+"""Execute the calls of repositories, after they have validated their arguments."""

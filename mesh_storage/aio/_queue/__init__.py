@@ -1,0 +1,1 @@
+"""The I/O of the message queue: claims, settlement, listings, consumers and long polls."""

@@ -1,0 +1,102 @@
+"""The loop that implements `consume(..., concurrency=)`, with one task or thread per call of the handler.
+
+Two deliveries with the same receiver and key never run concurrently, because only the first one can be claimed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from math import ceil
+from typing import Any
+
+from mesh_storage._mapping.pagination import MAX_ROWS
+from mesh_storage._queue.handler_call import HandlerCall
+from mesh_storage.aio._concurrency.primitives import join_all, start, wait_for_event
+from mesh_storage.aio._queue.consumer import AsyncConsumer
+from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext
+from mesh_storage.errors import ClosedError, MeshStorageError
+
+_BUSY_THRESHOLD = 20
+_CLAIM_DELAY_S = 0.01
+"""With 20 or more calls in flight, the worker waits 10 ms before it claims again.
+
+More handlers finish during that delay, and claiming several deliveries costs little more than claiming one.
+"""
+
+
+class AsyncConcurrentConsumer(AsyncConsumer):
+    """A worker that handles several deliveries or batches concurrently.
+
+    If `consume` dies, every in-flight delivery uses up one attempt, although only one of them may have caused the
+    crash. Deliveries whose leases expire repeatedly ("suspects") are therefore handled one at a time, so that they are
+    not all dead-lettered.
+    """
+
+    _handler_context = AsyncLazyUnitOfWorkContext
+
+    async def _consume(self) -> None:
+        self._suspects = deque[HandlerCall]()
+        self._suspect: HandlerCall | None = None
+        self._in_flight = set[HandlerCall]()
+        self._running: list[Any] = []
+        try:
+            while not self._stopping:
+                await self._fill()
+        except BaseException as error:
+            self._end()
+            await self._finish(is_interrupted=not isinstance(error, Exception))
+            raise
+        await self._finish(is_interrupted=False)
+
+    async def _fill(self) -> None:
+        """Claim and start deliveries up to the concurrency limit, then wait until it is time to claim again."""
+        self._may_claim.clear()
+        for ended in [task for task in self._running if task.done()]:
+            self._running.remove(ended)
+            # This re-raises any `BaseException` from a handler that is not an `Exception`, which stops the worker.
+            ended.result()
+        concurrency = self._options.concurrency
+        size = self._options.call_size
+        free_slots = concurrency - len(self._in_flight) - ceil(len(self._suspects) / size)
+        try:
+            if free_slots > 0:
+                self._begin(await self._claim(min(free_slots * size, MAX_ROWS)))
+            if not self._in_flight and not self._suspects:
+                return await self._wait_for_work()
+        except ClosedError:
+            return self._end()
+        except MeshStorageError as error:
+            return await self._sleep(self._outage.pause(error))
+        if self._suspects and self._suspect not in self._in_flight and len(self._in_flight) < concurrency:
+            self._suspect = self._suspects.popleft()
+            self._start(self._suspect)
+        if await wait_for_event(self._may_claim, self._options.poll) and len(self._in_flight) >= _BUSY_THRESHOLD:
+            await asyncio.sleep(_CLAIM_DELAY_S)
+        return None
+
+    def _begin(self, calls: list[HandlerCall]) -> None:
+        for call in calls:
+            if call.is_suspect:
+                self._suspects.append(call)
+            else:
+                self._start(call)
+
+    def _start(self, call: HandlerCall) -> None:
+        self._in_flight.add(call)
+        self._running.append(start(self, self._handle_concurrently, call))
+
+    async def _handle_concurrently(self, call: HandlerCall) -> None:
+        try:
+            await self._handle_sequentially([call])
+        finally:
+            self._in_flight.discard(call)
+            self._may_claim.set()
+
+    async def _finish(self, *, is_interrupted: bool) -> None:
+        """Release the deliveries that have not started, and wait for the running handlers."""
+        try:
+            if self._suspects:
+                await self._expire_leases([call.deliveries[0] for call in self._suspects])
+        finally:
+            await join_all(self._running, is_interrupted=is_interrupted)

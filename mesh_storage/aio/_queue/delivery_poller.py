@@ -1,0 +1,436 @@
+"""Wake the long polls whose receivers have due deliveries, with one query per server for all of them.
+
+The query reads the deliveries that have become due since the previous query, and looks up each receiver once when its
+wait begins. Its cost therefore depends on neither the number of waiting calls nor the backlog of other receivers.
+
+If callers may see different rows, the query is only a hint (see `_queue/due_hint.py`). A call that the
+hint cannot serve, or has woken unsuccessfully, is then woken within a budget.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from operator import attrgetter
+
+from mesh_storage._citus.shard_map import Placement
+from mesh_storage._postgres.channels import choose_receiver_channels
+from mesh_storage._postgres.notifier import Notifier, Wake
+from mesh_storage._queue.due_hint import CallerScope, ChecksumIndex, PollBudget
+from mesh_storage._util import clock, gc_pacing
+from mesh_storage._util.fork_safety import renew_after_fork
+from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
+from mesh_storage.aio._concurrency.primitives import (
+    AsyncAlarms,
+    AsyncSignal,
+    for_other_threads,
+    start_detached,
+    wait_for_event,
+)
+from mesh_storage.aio._direct.in_flight import AsyncInFlight
+from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._queue.due_query import AsyncDueQuery
+
+logger = logging.getLogger("mesh_storage")
+
+_IDLE_S = 1.0
+_CROWD = 100
+"""Behind this many unbatched calls, a claim would wait about as long as the next poll."""
+_RECHECKED = 10
+"""The number of waiting receivers that each poll looks up again, to find rows that were restored or backdated."""
+_MANY_NAMESAKES = 10
+"""With this many tenants waiting for one name, a single message takes most of a poll's budget."""
+_WOKEN_AT_ONCE = 250
+"""After waking this many receivers of a broadcast, the poller lets other calls run."""
+INTERVAL_S = 0.1
+_PAUSE_PER_WAITER_S = 0.0001
+"""The time between two notified polls grows with the fleet, whose claims are cheaper when they share a batch."""
+
+
+class AsyncPollTimer:
+    """The timer of one server's query."""
+
+    def __init__(self, notified: asyncio.Event | None) -> None:
+        self._notified = notified
+        self._started = clock.now()
+        self._notified_at = -math.inf
+        self._regular_at = self._started
+        self.is_regular = True
+        """Whether the poll should also do the work that is limited per interval."""
+
+    async def wait(self, waiters: int) -> None:
+        """Wait until the next poll is due."""
+        due = max(clock.now() + INTERVAL_S / 4, self._started + INTERVAL_S)
+        if self._notified is None:
+            await asyncio.sleep(max(0.0, due - clock.now()))
+        else:
+            await asyncio.sleep(max(0.0, min(due, self._notified_at + waiters * _PAUSE_PER_WAITER_S) - clock.now()))
+            if await wait_for_event(self._notified, due - clock.now()):
+                self._notified.clear()
+                self._notified_at = clock.now()
+            self.is_regular = clock.now() >= self._regular_at
+            if self.is_regular:
+                self._regular_at = max(self._regular_at + INTERVAL_S, clock.now())
+        self._started = clock.now()
+
+
+class AsyncPollSchedule:
+    """Passes notifications on to the timers of one storage."""
+
+    def __init__(self, notifier: Notifier | None) -> None:
+        self._notifier = notifier
+        self._wake: Wake | None = None
+        self._events: set[asyncio.Event] = set()
+        self._notified_channels: set[str] = set()
+
+    def note_waiter(self, receivers: tuple[str, ...]) -> None:
+        """Listen for a new wait. Its notification may have arrived since the caller last claimed."""
+        if self._notifier is not None:
+            channels = choose_receiver_channels(receivers)
+            self._wake = self._wake or for_other_threads(self.wake_timers)
+            self._notifier.listen(self, self._wake, channels)
+            if not self._notified_channels.isdisjoint(channels):
+                self._notified_channels -= channels
+                self.wake_timers(set())
+
+    def stop_listening(self) -> None:
+        if self._notifier is not None:
+            self._notifier.forget(self)
+
+    @contextmanager
+    def start_timer(self) -> Generator[AsyncPollTimer]:
+        """Provide a timer that follows the notifications until the block ends."""
+        if self._notifier is None:
+            yield AsyncPollTimer(None)
+            return
+        event = asyncio.Event()
+        event.set()  # It has missed the earlier notifications.
+        try:
+            self._events.add(event)
+            yield AsyncPollTimer(event)
+        finally:
+            self._events.discard(event)
+
+    def wake_timers(self, channels: set[str]) -> None:
+        self._notified_channels |= channels
+        for event in self._events.copy():
+            event.set()
+
+
+class AsyncWaitingClaim(AsyncSignal):
+    """One long poll. It has slots, because there may be a hundred thousand of them."""
+
+    __slots__ = ("claims_until", "is_deferred", "is_woken", "limit", "receivers", "scope")
+
+    def __init__(self, receivers: tuple[str, ...], limit: int, scope: CallerScope | None) -> None:
+        self.receivers = receivers
+        self.limit = limit
+        self.scope = scope
+        self.is_woken = False
+        self.claims_until = 0.0
+        """If other callers wait behind this woken one, the `clock.now()` time up to which it may be claiming."""
+        self.is_deferred = False
+        """Whether a delivery may be due, but the call has to wait for its turn in the budget."""
+        self.arm()
+
+    def wake(self) -> None:
+        """End the wait, so that the caller claims."""
+        self.is_woken = True
+        self.give()
+
+
+class AsyncDeliveryPoller:
+    """Polls for due deliveries on behalf of all waiting callers of one storage."""
+
+    def __init__(self, pool: AsyncPool, in_flight: AsyncInFlight, workers: AsyncWorkerPools | None) -> None:
+        self._workers = workers
+        self._pool = pool
+        self._in_flight = in_flight
+        self.has_ended = False
+        self._has_private_polls = False
+        self._has_shared_names = False
+        self.after_fork()
+        renew_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Start without waiting callers and without a background task."""
+        self.alarms = AsyncAlarms()
+        self._lock = threading.Lock()
+        self._waiters: dict[str, list[AsyncWaitingClaim]] = {}
+        """The waiting callers of each receiver, in arrival order."""
+        self._all: set[AsyncWaitingClaim] = set()
+        self._ahead: dict[str, list[AsyncWaitingClaim]] = {}
+        """The callers that were last woken for a receiver, if others kept waiting."""
+        self._query = AsyncDueQuery(self._pool, self._lock, self._waiters)
+        self._placement: Placement | None = None
+        self._worker_queries: dict[int, AsyncDueQuery] = {}
+        self._budget = PollBudget[AsyncWaitingClaim]()
+        self._schedule = AsyncPollSchedule(self._pool.notifier)
+        self._rotation: list[str] = []
+        self._idle: set[tuple[str, ...]] = set()
+        """The receivers of the waits that have ended without a delivery in the second before `_idle_until`."""
+        self._idle_until = -math.inf
+        self._task: object = None
+
+    def was_idle(self, receivers: tuple[str, ...]) -> bool:
+        """Return whether a wait for these receivers has just ended, so that a claim would probably find nothing."""
+        return receivers in self._idle and clock.now() < self._idle_until
+
+    def is_crowded(self) -> bool:
+        """Return whether so many calls are running that a new long poll should leave its first look to the hint.
+
+        When a fleet reconnects, its unbatched first claims would delay the claims that have a delivery by seconds.
+        """
+        return len(self._in_flight.callers) > _CROWD and not self._pool.listeners.allow_sharing()
+
+    def find_query(self, receivers: tuple[str, ...]) -> AsyncDueQuery:
+        """Return the query whose outcome applies to a wait. A permanent error wins, and then the latest success."""
+        placement = self._placement
+        if placement is None or self._query.failure is not None:
+            return self._query
+        queries = filter(None, map(self._worker_queries.get, placement.group(receivers)))
+        return max(queries, key=attrgetter("is_broken", "succeeded_at"), default=self._query)
+
+    def add(self, waiter: AsyncWaitingClaim) -> None:
+        """Register a caller, who must call `remove` after its wait."""
+        task = object()
+        try:
+            with self._lock:
+                if self._task is None:
+                    self._query = self._create_query()
+                    self._worker_queries = {}
+                self._all.add(waiter)
+                self._idle.discard(waiter.receivers)
+                for name in waiter.receivers:
+                    self._waiters.setdefault(name, []).append(waiter)
+                    self._query.unchecked[name] = None
+                    if self._query.checksums is not None:
+                        self._query.checksums.add(name)
+                self._defer_if_unseen(waiter)
+                self._schedule.note_waiter(waiter.receivers)
+                if self._task is not None:
+                    return
+                self._task = task
+            start_detached(partial(self._poll_while_needed, task), partial(self._end, task))
+        except BaseException:
+            self._end(task)
+            raise
+
+    def remove(self, waiter: AsyncWaitingClaim) -> None:
+        """Forget a caller whose wait has ended."""
+        with self._lock:
+            waiter.give()
+            self._all.discard(waiter)
+            if waiter.is_deferred:
+                self._budget.discard(waiter)
+            for name in waiter.receivers:
+                waiters = self._waiters.get(name, [])
+                if waiter in waiters:
+                    waiters.remove(waiter)
+                if not waiters:
+                    self._waiters.pop(name, None)
+                    self._ahead.pop(name, None)
+                    self._query.unchecked.pop(name, None)
+                    if self._query.checksums is not None:
+                        self._query.checksums.discard(name)
+                    for query in self._worker_queries.values():
+                        query.unchecked.pop(name, None)
+
+    def note_claimed(self, waiter: AsyncWaitingClaim) -> None:
+        """Look for the deliveries that a woken caller has left to those behind it."""
+        waiter.claims_until = clock.now()
+        self._schedule.wake_timers(set())
+
+    def note_idle(self, receivers: tuple[str, ...]) -> None:
+        """Record that a wait has expired."""
+        if clock.now() >= self._idle_until:
+            self._idle = set()
+            self._idle_until = clock.now() + _IDLE_S
+        self._idle.add(receivers)
+
+    def end_all(self) -> None:
+        """Make all current and future long polls return."""
+        self.has_ended = True
+        # A signal handler may have interrupted the lock's holder. The next poll then wakes the callers.
+        if self._lock.acquire(timeout=INTERVAL_S):
+            try:
+                for waiter in self._all:
+                    waiter.wake()
+            finally:
+                self._lock.release()
+
+    def _create_query(self) -> AsyncDueQuery:
+        if self._pool.listeners.allow_sharing():
+            return AsyncDueQuery(self._pool, self._lock, self._waiters)
+        return AsyncDueQuery(self._pool.without_listeners(), self._lock, self._waiters, checksums=ChecksumIndex())
+
+    def _must_stop(self) -> bool:
+        """Return whether to wake all callers. If the listeners have changed, they start another kind of query."""
+        has_right_query = self._pool.listeners.allow_sharing() == (self._query.checksums is None)
+        return self._in_flight.is_closing or self.has_ended or not has_right_query
+
+    def _defer_if_unseen(self, waiter: AsyncWaitingClaim) -> None:
+        """Let a caller poll for itself, unless the shared query is known to see its rows."""
+        scope = waiter.scope
+        query = self._query
+        if scope is None:
+            is_seen = query.checksums is None
+        elif scope.table is None:
+            is_seen = query.table is not None and query.is_only_table and not self._has_private_polls
+        else:
+            is_seen = scope.table == query.table
+        if is_seen:
+            return
+        waiter.is_deferred = True
+        self._budget.add(waiter)
+        if scope is not None and scope.table is not None and query.is_known and not self._has_private_polls:
+            self._has_private_polls = True
+            logger.warning(
+                "some long polls share a rate limit, because the shared query cannot see their deliveries; see "
+                "docs/tenants.md",
+                extra={"event": "private_polls"},
+            )
+
+    def _reassess_waiters(self) -> None:
+        """Adapt to a hint that has begun or ceased to see the deliveries."""
+        self._query.unchecked.update(dict.fromkeys(self._waiters))
+        for waiter in self._all:
+            if not waiter.is_woken:
+                self._budget.discard(waiter)
+                waiter.is_deferred = False
+                self._defer_if_unseen(waiter)
+
+    async def _poll_while_needed(self, task: object) -> None:
+        with self._in_flight.running(), self._schedule.start_timer() as timer:
+            while True:
+                await timer.wait(len(self._all))
+                with self._lock:
+                    if self._task is not task or self._must_stop():
+                        return
+                    if not self._all:
+                        self._task = None
+                        self._schedule.stop_listening()
+                        return
+                    self._recheck_some()
+                gc_pacing.note_waiting(self, len(self._all) + len(self._in_flight.callers))  # Woken calls count too.
+                query = self._query
+                coverage = query.table, query.is_only_table
+                started = clock.now()
+                due = await query.run()
+                if (query.table, query.is_only_table) != coverage:
+                    with self._lock:
+                        self._reassess_waiters()
+                await self._wake(due, query.recent, started)
+                with self._lock:
+                    for waiter in self._budget.take() if timer.is_regular else ():
+                        waiter.wake()
+                if query.is_broken:
+                    return
+                if query.pool.shard_map is not None and (query.checksums is None or query.table is not None):
+                    self._assign_to_workers(task, query.pool.shard_map.receivers)
+
+    def _recheck_some(self) -> None:
+        self._rotation = self._rotation or [*self._waiters]
+        for _ in range(min(_RECHECKED, len(self._rotation))):
+            self._query.unchecked[self._rotation.pop()] = None
+
+    def _assign_to_workers(self, task: object, placement: Placement) -> None:
+        """Pass the unchecked receivers on to their workers' queries, and start the queries that are new."""
+        started: dict[int, AsyncDueQuery] = {}
+        with self._lock:
+            direct = self._workers if self._query.checksums is None else None  # A hint must not pass any listener.
+            if self._placement is None or self._placement.shards != placement.shards:
+                self._placement = placement
+                self._worker_queries = {}
+                self._query.unchecked.update(dict.fromkeys(self._waiters))
+            for worker, names in placement.group(self._query.unchecked).items():
+                if worker not in self._worker_queries:
+                    started[worker] = AsyncDueQuery(
+                        self._query.pool, self._lock, self._waiters, names[0], direct=direct
+                    )
+                    self._worker_queries[worker] = started[worker]
+                self._worker_queries[worker].unchecked.update(dict.fromkeys(names))
+            self._query.unchecked.clear()
+        for query in started.values():
+            start_detached(partial(self._poll_worker, task, query), partial(self._end_worker_poll, task, query))
+
+    async def _poll_worker(self, task: object, query: AsyncDueQuery) -> None:
+        with self._in_flight.running(), self._schedule.start_timer() as timer:
+            while self._task is task and self._is_current(query) and not query.is_broken:
+                if self._must_stop():
+                    return
+                started = clock.now()
+                await self._wake(await query.run(), query.recent, started)
+                await timer.wait(len(self._all))
+
+    def _is_current(self, query: AsyncDueQuery) -> bool:
+        with self._lock:
+            return query in self._worker_queries.values()
+
+    def _end_worker_poll(self, task: object, query: AsyncDueQuery) -> None:
+        if self._is_current(query):
+            self._end(task)
+
+    async def _wake(self, due: Mapping[str, int], recent: set[str], started: float) -> None:
+        names = [name for name in due if name in self._waiters]
+        for start in range(0, len(names), _WOKEN_AT_ONCE):
+            with self._lock:
+                for name in names[start : start + _WOKEN_AT_ONCE]:
+                    if name in self._ahead and any(waiter.claims_until > started for waiter in self._ahead[name]):
+                        self._query.unchecked[name] = None  # The query may have counted their deliveries again.
+                    else:
+                        self._wake_receiver(name, due[name], is_new=name in recent)
+            await asyncio.sleep(0)
+
+    def _wake_receiver(self, name: str, unassigned: int, *, is_new: bool) -> None:
+        woken: list[AsyncWaitingClaim] = []
+        for waiter in self._waiters.get(name, ()):
+            scope = waiter.scope
+            if scope is not None and scope.is_restricted and unassigned <= 0:  # Many tenants may share this name.
+                scope.misled_at = scope.misled_at or clock.now()
+            if scope is not None and scope.misled_at is not None:
+                # The delivery may belong to another tenant, and stay due indefinitely.
+                waiter.is_deferred = True
+                if is_new:
+                    self._budget.add_urgent(waiter)
+                    self._warn_if_shared(name)
+                else:
+                    self._budget.add(waiter, delay=clock.now() - scope.misled_at)
+            elif scope is None or scope.table in (None, self._query.table):
+                self._query.unchecked[name] = None  # A woken caller may leave deliveries behind for the other callers.
+                if unassigned > 0 and not waiter.is_woken:
+                    unassigned -= 1 if scope is not None and scope.is_restricted else waiter.limit
+                    woken.append(waiter)
+        if woken and len(woken) < len(self._waiters[name]):
+            self._ahead[name] = woken
+            for waiter in woken:
+                waiter.claims_until = clock.now() + INTERVAL_S
+        for waiter in woken:
+            waiter.wake()
+
+    def _warn_if_shared(self, name: str) -> None:
+        if not self._has_shared_names and len(self._waiters[name]) >= _MANY_NAMESAKES:
+            self._has_shared_names = True
+            logger.warning(
+                "deliveries are delayed, because the long polls of many tenants wait for the same receiver name, and "
+                "each must look at every message to it; use node ids as receivers instead (see docs/tenants.md)",
+                extra={"event": "shared_receiver_names"},
+            )
+
+    def _end(self, task: object) -> None:
+        """If `task` stopped before all callers had finished waiting, wake those callers."""
+        if self.has_ended:
+            gc_pacing.note_shutdown(self)
+        else:
+            gc_pacing.note_waiting(self, 0)
+        with self._lock:
+            if self._task is task:
+                self._task = None
+                self._schedule.stop_listening()
+                for waiter in self._all:
+                    waiter.wake()

@@ -1,0 +1,1 @@
+"""The sync version of `aio/_changes/`, generated from that package."""

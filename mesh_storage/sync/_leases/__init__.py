@@ -1,0 +1,1 @@
+"""The sync version of `aio/_leases/`, generated from that package."""

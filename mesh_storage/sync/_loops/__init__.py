@@ -1,1 +1,0 @@
-"""The loops behind `consume`, `every`, `watch` and `maintain`."""

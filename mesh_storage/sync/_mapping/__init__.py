@@ -1,0 +1,1 @@
+"""The sync version of `aio/_mapping/`, generated from that package."""
