@@ -1,8 +1,4 @@
-"""Look up watched application tables by name, and load their rows.
-
-The columns of each table are read from the system catalog. The change query checks that the columns are unchanged, so a
-watcher notices a migration.
-"""
+"""Look up watched application tables by name, and load their rows."""
 
 from __future__ import annotations
 
@@ -63,7 +59,7 @@ LOOK_UP = Statement(
         signature::bytea = btrim(tgargs, '\\x00'), listed.*, {_columns("relation")},
         row_security_active(relation)
     FROM unnest(CAST(:names AS text[])) AS given
-    CROSS JOIN LATERAL (SELECT {log_format.found("given")} AS relation OFFSET 0) AS found
+    CROSS JOIN LATERAL (SELECT {log_format.select_table_oid("given")} AS relation OFFSET 0) AS found
     JOIN pg_class ON pg_class.oid = relation JOIN pg_namespace ON pg_namespace.oid = relnamespace
     JOIN pg_trigger ON tgrelid = relation AND tgparentid = 0
         AND tgname IN ('{log_format.ROWS}', '{log_format.OF_PARTITIONS}')
@@ -74,7 +70,7 @@ LOOK_UP = Statement(
                 ORDER BY place
             ),
             {log_format.SIGNATURE} AS signature
-        FROM {log_format.key("relation")} AS part
+        FROM {log_format.select_key_columns("relation")} AS part
     ) AS key
     CROSS JOIN LATERAL (
         SELECT array_agg(attname::text ORDER BY attnum),
@@ -89,7 +85,11 @@ LOOK_UP = Statement(
 
 @dataclass(frozen=True)
 class AppTable(Watched):
-    """A watched application table."""
+    """A watched application table.
+
+    The columns of each table are read from the system catalog. The change query checks that the columns are unchanged,
+    so a watcher notices a migration.
+    """
 
     names: tuple[str, ...] = ()
     json: tuple[bool, ...] = ()

@@ -28,7 +28,7 @@ OF_PARTITIONS = "mesh_watch_partitions"
 trigger."""
 
 
-def found(name: str) -> str:
+def select_table_oid(name: str) -> str:
     """Return SQL for the OID of a table, or NULL. `name` is SQL for a table name such as `sites` or `app.sites`."""
     return f"""coalesce(to_regclass(quote_ident({name}))::oid, (
         SELECT pg_class.oid FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
@@ -36,7 +36,7 @@ def found(name: str) -> str:
     ))"""
 
 
-def key(relation: str) -> str:
+def select_key_columns(relation: str) -> str:
     """Return SQL that selects the primary key columns of a table. `relation` is SQL for the table's OID.
 
     Types are identified by their output function, which a domain inherits from its base type.

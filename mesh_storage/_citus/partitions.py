@@ -1,7 +1,4 @@
-"""Hash names as Citus does, and divide them into partitions as it divides them into shards.
-
-The hash is PostgreSQL's `hashtext`, or Bob Jenkins' lookup3. It cannot change, because hash indexes depend on it.
-"""
+"""Hash names as Citus does, and divide them into partitions as it divides them into shards."""
 
 from __future__ import annotations
 
@@ -38,7 +35,10 @@ def partition(key: str, count: int) -> int:
 
 @lru_cache(maxsize=2**18)  # Hashing costs as much as the rest of a batched call, and a fleet repeats its names.
 def hash_text(text: str) -> int:
-    """Return the hash that a little-endian server computes in a UTF-8 database."""
+    """Return the hash that a little-endian server computes in a UTF-8 database.
+
+    The hash is PostgreSQL's `hashtext`, or Bob Jenkins' lookup3. It cannot change, because hash indexes depend on it.
+    """
     data = text.encode(errors="replace")
     end = len(data) - len(data) % _BLOCK.size
     a = b = c = _SEED + len(data)

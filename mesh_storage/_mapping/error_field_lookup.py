@@ -1,8 +1,4 @@
-"""Find the attribute whose value the server rejected.
-
-Values of types such as INET are sent as text and cast by the server. The error for a failed cast does not name the
-column, but it does quote the value or name the type.
-"""
+"""Find the attribute whose value the server rejected."""
 
 from __future__ import annotations
 
@@ -26,7 +22,11 @@ _PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")
 def with_field(
     error: MeshStorageError, model: ModelInfo[Any], rows: Sequence[Mapping[str, Any]]
 ) -> InvalidInputError | None:
-    """Return an error that names the attribute that the server rejected, or None if it cannot be identified."""
+    """Return an error that names the attribute that the server rejected, or None if it cannot be identified.
+
+    Values of types such as INET are sent as text and cast by the server. The error for a failed cast does not name the
+    column, but it does quote the value or name the type.
+    """
     cause = error.__cause__
     if not isinstance(cause, StatementError) and not (isinstance(error, InvalidInputError) and error.field is None):
         return None

@@ -23,7 +23,7 @@ def check_direction(direction: RouteDirection) -> RouteDirection:
     return direction
 
 
-def build_conditions(direction: RouteDirection, a: Any, b: Any) -> list[Any]:
+def build_route_conditions(direction: RouteDirection, a: Any, b: Any) -> list[Any]:
     """Return two SQL conditions for the routes of node `a`, one for each end of a route. No route matches both.
 
     If `b` is not None, the other end of the route must be node `b`.

@@ -1,8 +1,4 @@
-"""An INSERT that is written once, and takes its rows either from a query or from a VALUES list.
-
-Citus sends a VALUES list only to the shards of its rows. For an INSERT ... SELECT, it copies the rows to the workers
-first, and uses a two-phase commit even for one row.
-"""
+"""An INSERT that is written once, and takes its rows either from a query or from a VALUES list."""
 
 from __future__ import annotations
 
@@ -22,7 +18,11 @@ _PARAMETER = re.compile(r"(?<![:\\]):(\w+)")
 
 
 class InsertTemplate:
-    """An INSERT for any number of rows."""
+    """An INSERT for any number of rows.
+
+    Citus sends a VALUES list only to the shards of its rows. For an INSERT ... SELECT, it copies the rows to the
+    workers first, and uses a two-phase commit even for one row.
+    """
 
     def __init__(self, head: str, row: str, tail: str) -> None:
         """Describe the statement. `row` has one parameter for each value of a row, and the first is the model's key."""

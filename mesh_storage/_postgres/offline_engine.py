@@ -1,8 +1,4 @@
-"""The result of `uow.session.get_bind()` under asyncio, where a call without `await` cannot get the connection.
-
-Packages make that call to find the dialect. The pool's engine would let them write outside the transaction, and any
-other real `Engine` would silently ignore their listeners and options, such as those that select a tenant.
-"""
+"""The result of `uow.session.get_bind()` under asyncio, where a call without `await` cannot get the connection."""
 
 from __future__ import annotations
 
@@ -18,7 +14,12 @@ _NO_CONNECTION = (
 
 
 class OfflineEngine:
-    """Describes an engine, and refuses every other use."""
+    """Describes an engine, and refuses every other use.
+
+    It is the result of `uow.session.get_bind()` under asyncio, where a call without `await` cannot get the connection.
+    Packages make that call to find the dialect. The pool's engine would let them write outside the transaction, and any
+    other real `Engine` would silently ignore their listeners and options, such as those that select a tenant.
+    """
 
     def __init__(self, engine: Engine) -> None:
         vars(self).update(dialect=engine.dialect, driver=engine.driver, name=engine.name, url=engine.url, engine=self)

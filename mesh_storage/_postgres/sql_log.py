@@ -7,7 +7,7 @@ import re
 
 from psycopg.sql import Composable
 
-logger = logging.getLogger("mesh_storage.sql")
+sql_logger = logging.getLogger("mesh_storage.sql")
 
 # An unterminated token extends to the end of the text, so that a malformed statement reveals nothing either.
 _TOKENS = re.compile(
@@ -24,7 +24,7 @@ _TOKENS = re.compile(
 
 def log_statement(sql: object, *, may_contain_values: bool = True) -> None:
     """Log a statement on one line. If its text may contain values, each literal is replaced with a question mark."""
-    if not logger.isEnabledFor(logging.DEBUG):
+    if not sql_logger.isEnabledFor(logging.DEBUG):
         return
     if isinstance(sql, bytes):
         sql = sql.decode(errors="replace")
@@ -36,4 +36,4 @@ def log_statement(sql: object, *, may_contain_values: bool = True) -> None:
             return " "
         return "?" if token["literal"] and may_contain_values else token[0]
 
-    logger.debug("%s", _TOKENS.sub(replace, str(sql)).strip())
+    sql_logger.debug("%s", _TOKENS.sub(replace, str(sql)).strip())

@@ -1,8 +1,4 @@
-"""Compute the serialized size of a nested value without serializing it.
-
-A list or dict may contain the same object many times, so a value that takes a few hundred bytes of memory can take
-terabytes as JSON or as an array. A serializer would try to produce all of that output before it fails.
-"""
+"""Compute the serialized size of a nested value without serializing it."""
 
 from __future__ import annotations
 
@@ -80,6 +76,9 @@ def _is_small_builtin(value: object) -> bool:
 
 def check_nested_size(values: list[Any], field: str) -> bool:
     """Reject oversized values, and return whether the values are small and consist of built-in types.
+
+    A list or dict may contain the same object many times, so a value that takes a few hundred bytes of memory can take
+    terabytes as JSON or as an array. A serializer would try to produce all of that output before it fails.
 
     Raises:
         InvalidInputError: A value is larger than `MAX_VALUE_BYTES` or nested deeper than `MAX_DEPTH`, or the values

@@ -198,7 +198,7 @@ def _leases_of(claims: Row, receiver: object, value: object) -> dict[Row, Row]:
             name, message_id, token = claim.receiver, get_message_id(claim), claim.token
         elif isinstance(claim, str):
             try:
-                name, message_id, token = receipts.decode(claim)
+                name, message_id, token = receipts.decode_receipt(claim)
             except InvalidInputError:
                 return {}
         else:

@@ -51,7 +51,7 @@ class Delivery:
     @property
     def receipt(self) -> str:
         """A URL-safe string that any process can use to settle this delivery. A receipt is not a secret."""
-        return receipts.encode(self.receiver, get_message_id(self), self.token)
+        return receipts.encode_receipt(self.receiver, get_message_id(self), self.token)
 
 
 Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
@@ -102,7 +102,7 @@ def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
 
 def _parse_receipt(receipt: str) -> Delivery:
     """Build a `Delivery` from a receipt. Its message has only an id, and an empty `to_node`."""
-    receiver, message_id, token = receipts.decode(receipt)
+    receiver, message_id, token = receipts.decode_receipt(receipt)
     return Delivery(Message(id=message_id, from_node="", to_node="", content=b""), receiver, 0, token, None)
 
 

@@ -59,7 +59,7 @@ class NewEntries(NamedTuple):
         return jsonb.same(stored.entry, jsonb.loads(self.texts[offset]))
 
 
-def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
+def encode_entry(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
     """Validate and encode a single entry. Also return its value as it will be read back from the database."""
     CHECK_TERM.one(term)
     CHECK_INDEX.one(index)
@@ -67,7 +67,7 @@ def one(term: int, index: int, entry: JSON) -> tuple[NewEntries, JSON]:
     return NewEntries(index, [term], texts, data), stored[0]
 
 
-def many(entries: list[LogEntry | tuple[int, int, JSON]], after: int | None = None) -> NewEntries | None:
+def encode_entries(entries: list[LogEntry | tuple[int, int, JSON]], after: int | None = None) -> NewEntries | None:
     """Validate and encode entries, or return None if there are none. The first entry must follow the index `after`.
 
     Raises:

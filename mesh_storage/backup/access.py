@@ -12,7 +12,7 @@ from mesh_storage.backup.dump_script import Entry
 from mesh_storage.errors import ConfigurationError, ConflictError, InvalidInputError
 from mesh_storage.schema.sql_helpers import Driver, execute, quoted, rows, value
 
-KINDS = ("POLICY", "ROW SECURITY", "ACL")
+ACCESS_KINDS = ("POLICY", "ROW SECURITY", "ACL")
 """The entries that restrict access. They come last, because a policy could block a migration or hide counted rows."""
 _INVOKER = re.compile(rb"(?m)^CREATE VIEW .* WITH \(.*security_invoker='?(on|true|1)\b")
 _IS_EXEMPT = "SELECT rolsuper OR rolbypassrls FROM pg_roles WHERE rolname = %s"
@@ -57,7 +57,7 @@ class AccessRules:
             self._new_tables.append(entry)
 
     def apply(self, entry: Entry, *, is_new: bool) -> bool:
-        """Run an entry of `KINDS`, and return whether it has created an object. `is_new` describes its subject."""
+        """Run an entry of `ACCESS_KINDS`, and return whether it has created an object. `is_new` describes its subject."""
         if entry.kind == "POLICY":
             return self._create_policy(entry)
         if entry.kind == "ROW SECURITY":

@@ -133,7 +133,7 @@ class ArchiveLoader:
                     self._copy(entry)
                 elif self._is_skipped(entry):
                     self._skipped.add(entry.id)
-                elif entry.kind in (*_AFTER_ROWS, *_LAST, *access.KINDS):
+                elif entry.kind in (*_AFTER_ROWS, *_LAST, *access.ACCESS_KINDS):
                     self._postponed.append(entry)
                 else:
                     self._run(entry)
@@ -159,7 +159,7 @@ class ArchiveLoader:
             if entry.kind in ("TRIGGER", "RULE"):
                 self._run(entry)
         for entry in self._postponed:
-            if entry.kind in access.KINDS and not self._exists(entry):
+            if entry.kind in access.ACCESS_KINDS and not self._exists(entry):
                 is_new = not self._created.isdisjoint(entry.dependencies)
                 with translate_missing_prerequisites(entry.description):
                     if self._access.apply(entry, is_new=is_new):

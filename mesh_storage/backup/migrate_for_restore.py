@@ -23,7 +23,7 @@ _OLDEST_LOADABLE = "0014"
 """The oldest revision whose rows fit the head revision. Later revisions only add columns and relax constraints."""
 
 
-def bring_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
+def migrate_to(session: sqlalchemy.Connection, connection: Driver, location: Location, revision: str) -> Location:
     """Migrate the existing library tables to `revision`, and return their new location.
 
     A restore uses this function to migrate the emptied tables to the backup's revision, and later to upgrade the

@@ -1,8 +1,4 @@
-"""Handle library tables that were added after the head revision of the release that takes or restores a backup.
-
-During a rolling release, the previous release can take a backup of the upgraded schema. The manifest then records the
-previous release's head revision, although the dump has the columns and tables of a later revision.
-"""
+"""Handle library tables that were added after the head revision of the release that takes or restores a backup."""
 
 from __future__ import annotations
 
@@ -27,13 +23,17 @@ release took the backup, the dump may contain the column but not the new tables.
 _KNOWN = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 
 
-def existing(connection: Driver, manifest: Manifest) -> dict[Name, int]:
-    """Return the OIDs of the backup's library tables that exist in the database but are unknown to this release."""
+def list_newer_tables(connection: Driver, manifest: Manifest) -> dict[Name, int]:
+    """Return the OIDs of the backup's library tables that exist in the database but are unknown to this release.
+
+    During a rolling release, the previous release can take a backup of the upgraded schema. The manifest then records
+    the previous release's head revision, although the dump has the columns and tables of a later revision.
+    """
     unknown = (name for table, name in manifest.ours.items() if table not in _KNOWN)
     return {name: oid for name in unknown if (oid := oid_of(connection, quoted(*name)))}
 
 
-def check_complete(manifest: Manifest, columns: Mapping[Name, Collection[str]], filled: Collection[Name]) -> None:
+def check_newer_tables(manifest: Manifest, columns: Mapping[Name, Collection[str]], filled: Collection[Name]) -> None:
     """Raise if the restore has emptied one of the `filled` tables, which an earlier release has left out."""
     shown = (
         revision

@@ -60,7 +60,7 @@ def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
     if existing.oids:
         log = [quoted(existing.location.namespace, table) for table in table_names.LOG_TABLES]
         locked = _query_qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
-        locks.take(existing.connection, connect, [table for (table,) in locked])
+        locks.lock_tables(existing.connection, connect, [table for (table,) in locked])
 
 
 def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_all: bool) -> list[Name]:
@@ -76,7 +76,7 @@ def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_
     unnamed = find_with_partitions(
         existing.connection, [name for key, name in manifest.own_tables.items() if key not in named]
     )
-    unnamed |= newer_tables.existing(existing.connection, manifest)  # These may be the application's tables.
+    unnamed |= newer_tables.list_newer_tables(existing.connection, manifest)  # These may be the application's tables.
     if protected := sorted(".".join(name) for name in filled if name in unnamed):
         raise ConflictError(
             f"the restore would replace the rows of the application's tables {', '.join(protected)}; {UNCHANGED}. To "

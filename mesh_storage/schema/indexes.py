@@ -10,7 +10,7 @@ from mesh_storage.models.inspection import LIBRARY_OBJECTS
 from mesh_storage.schema.sql_helpers import Driver, execute, literals, quoted
 
 _INDEXES = {str(item.name): item for item in LIBRARY_OBJECTS if isinstance(item, Index)}
-MISSING = f"""
+MISSING_INDEXES = f"""
     ARRAY(
         SELECT name FROM unnest(ARRAY[{literals(*_INDEXES)}]) AS name
         WHERE NOT EXISTS (SELECT FROM pg_index WHERE indexrelid = to_regclass(name) AND indisvalid)
@@ -20,7 +20,7 @@ MISSING = f"""
 """An SQL expression that lists the names of those indexes."""
 
 
-def rebuild(connection: Driver, name: str) -> None:
+def rebuild_indexes(connection: Driver, name: str) -> None:
     """Create an index without blocking writes, in place of the remains of an interrupted attempt."""
     create = str(CreateIndex(_INDEXES[name]).compile(dialect=postgresql.dialect()))  # type: ignore[no-untyped-call]
     execute(connection, f"DROP INDEX CONCURRENTLY IF EXISTS {quoted(name)}")

@@ -12,7 +12,7 @@ _DEFAULT_PORT = "5432"
 Attributes = dict[str, AttributeValue]
 
 
-def of_database(server: Server) -> Attributes:
+def describe_database(server: Server) -> Attributes:
     """Return the attributes that identify a database, using only the connection settings."""
     attributes: Attributes = {"db.system.name": "postgresql"}
     if server.connect.get("dbname"):
@@ -34,14 +34,14 @@ def of_database(server: Server) -> Attributes:
     return attributes
 
 
-def of_pool(database: Attributes) -> Attributes:
+def describe_pool(database: Attributes) -> Attributes:
     """Return the pool name attribute, in the format that the semantic conventions suggest for unnamed pools."""
     address = ":".join(str(database[name]) for name in ("server.address", "server.port") if name in database)
     name = "/".join(filter(None, [address, str(database.get("db.namespace", ""))]))
     return {"db.client.connection.pool.name": name or "postgresql"}
 
 
-def of_failure(error: BaseException) -> Attributes:
+def describe_failure(error: BaseException) -> Attributes:
     """Return an error's class and SQLSTATE as attributes. The message is omitted because it may contain a key."""
     attributes: Attributes = {"error.type": type(error).__qualname__}
     sqlstate = getattr(error, "sqlstate", None)

@@ -15,7 +15,7 @@ from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import renew_after_fork
 from mesh_storage.telemetry import Telemetry
-from mesh_storage.telemetry.attributes import of_database, of_pool
+from mesh_storage.telemetry.attributes import describe_database, describe_pool
 from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
 from mesh_storage.telemetry.server_gauges import Gauge, Statistics
 from mesh_storage.telemetry.spans import ObservedMethod, ObservedUnitOfWork, UnitOfWorkSpan
@@ -56,8 +56,8 @@ class PoolMetrics:
     def _describe(self, server: Server) -> None:
         """Set the attributes, and everything that is derived from them."""
         instruments = self.instruments
-        self.attributes = of_database(server)
-        self.pool_attributes = of_pool(self.attributes)
+        self.attributes = describe_database(server)
+        self.pool_attributes = describe_pool(self.attributes)
         self.operations: dict[tuple[str, str], ObservedMethod] = {}
         self.committed_units = instruments.get_series(
             instruments.unit_duration, self.pool_attributes | {"mesh_storage.outcome": "committed"}

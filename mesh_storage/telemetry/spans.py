@@ -13,7 +13,7 @@ from mesh_storage._adapters.opentelemetry import Series
 from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.aggregates import AGGREGATES
-from mesh_storage.telemetry.attributes import Attributes, of_failure
+from mesh_storage.telemetry.attributes import Attributes, describe_failure
 from mesh_storage.telemetry.instruments import Instruments
 
 _TABLES = {aggregate.name: aggregate.table_name for aggregate in AGGREGATES}
@@ -63,7 +63,7 @@ class ObservedMethod:
     def end(self, begun: float, span: CallSpan | None, error: BaseException | None) -> None:
         """Record the duration and error of a call that started at `begun` (a `time.perf_counter` value)."""
         seconds = time.perf_counter() - begun
-        failure = None if error is None else of_failure(error)
+        failure = None if error is None else describe_failure(error)
         durations = self._successes if failure is None else self._get_durations(failure)
         durations.add(seconds, None if span is None else span.end(seconds, failure))
 
@@ -139,7 +139,7 @@ class ObservedUnitOfWork:
 
     def end(self, error: BaseException | None) -> None:
         """Record the unit of work's duration, its outcome and any exception from its block."""
-        self._finish(time.perf_counter() - self._started_at, None if error is None else of_failure(error))
+        self._finish(time.perf_counter() - self._started_at, None if error is None else describe_failure(error))
 
     def _finish(self, seconds: float, failure: Attributes | None) -> None:
         source = self._source

@@ -23,7 +23,7 @@ from mesh_storage.topology.records import (
     choose_column,
     show_option,
 )
-from mesh_storage.topology.synonyms import COMMON_VALUES, SYNONYMS, find_misspelled, recognize
+from mesh_storage.topology.synonyms import COMMON_VALUES, SYNONYMS, find_misspelled, recognize_header
 from mesh_storage.topology.tables import Layout, Options, Row, Table, is_blank
 
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
@@ -90,7 +90,7 @@ class ColumnMapping:
         self._misspelled = {
             header: name
             for header in self._list_unused()
-            if not recognize(table.kind, header) and (name := find_misspelled(table.kind, header, present))
+            if not recognize_header(table.kind, header) and (name := find_misspelled(table.kind, header, present))
         }
         has_own_keys = self._own >= ({*ENDS} if table.kind == "routes" else {"name"})
         self._is_ours = table.layout in (Layout.PLAIN, Layout.GRAPHML) and self._has_own_headers(has_keys=has_own_keys)
@@ -120,7 +120,7 @@ class ColumnMapping:
         ranked = defaultdict[str, dict[int, list[str]]](dict)
         for header in samples:
             first = header.removesuffix(" (2)")
-            if match := recognize(self._table.kind, first if first in samples else header):
+            if match := recognize_header(self._table.kind, first if first in samples else header):
                 name, rank = match
                 is_free = name == "id" or header not in self.chosen.values()
                 if is_free and name not in {*self.chosen, *self._disabled}:
@@ -186,7 +186,9 @@ class ColumnMapping:
         ends = [header for header in others if _OTHER_END.search(normalized(header))]
         rivals = [header for header in others if _OTHER_SUBJECT.search(normalized(header))]
         unknown = [
-            header for header in others if not (recognize("nodes", header) or _ATTRIBUTE.fullmatch(normalized(header)))
+            header
+            for header in others
+            if not (recognize_header("nodes", header) or _ATTRIBUTE.fullmatch(normalized(header)))
         ]
         if not (name and has_address):
             rivals += ends
@@ -246,7 +248,7 @@ class ColumnMapping:
             self.fallbacks["name"] = [header for header in unused if normalized(header) == "label"]
         has_own_address = self._is_ours and "ip_address" in self._own and not self._is_inventory()
         if "ip_address" not in {*self.chosen, *self._disabled} and not has_own_address:
-            matches = [(match, header) for header in unused if (match := recognize("nodes", header))]
+            matches = [(match, header) for header in unused if (match := recognize_header("nodes", header))]
             headers = [header for (name, _), header in sorted(matches) if name == "ip_address"]
             # The id of a NetJSON node is usually its main address.
             self.fallbacks["ip_address"] = headers + [

@@ -14,7 +14,7 @@ from typing import Literal, TypeAlias
 import webencodings
 
 from mesh_storage._mapping import validation
-from mesh_storage._mapping.labels import check_keys
+from mesh_storage._mapping.labels import check_label_keys
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.topology.columns import COLUMNS, quoted
 from mesh_storage.topology.formats import csv_format, graphml_reader, json_format, xlsx_format
@@ -114,7 +114,7 @@ def _check_options(options: Options) -> None:
     except (LookupError, UnicodeError):
         message = f"there is no encoding {quoted(options.encoding)}; use one of Python's names, such as cp1252"
         raise InvalidInputError(message, field="encoding") from None
-    for header in check_keys("labels", options.labels).values():
+    for header in check_label_keys("labels", options.labels).values():
         validation.text("labels", header)
     known = [*COLUMNS["nodes"] | COLUMNS["routes"], "id"]
     for name, header in options.columns.items():

@@ -54,7 +54,7 @@ def run_or_explain(run: Callable[[Options], T], try_options: Callable[[Options],
             suggested = _apply_option(suggested, option)
         remaining = _list_problems(try_options, suggested)
     lines = _describe_options(options, suggested, is_sufficient=not remaining)
-    error_to_raise = build_error(RefusalError(refusal.source, problems + remaining, refusal.warnings), *lines)
+    error_to_raise = build_refusal(RefusalError(refusal.source, problems + remaining, refusal.warnings), *lines)
     error_to_raise.options = () if remaining else _list_arguments(options, suggested)
     raise error_to_raise
 
@@ -114,7 +114,7 @@ def _describe_options(given: Options, suggested: Options, *, is_sufficient: bool
     ]
 
 
-def build_error(refusal: RefusalError, *advice: str) -> InvalidFileError:
+def build_refusal(refusal: RefusalError, *advice: str) -> InvalidFileError:
     """Return the error for the caller. Its message includes the warnings, which may explain the problems."""
     by_cell: dict[tuple[str, str], Problem] = {}
     for problem in refusal.problems:

@@ -75,7 +75,7 @@ _SIMILARITY = 0.82
 _MAX_LENGTH_DIFFERENCE = 2
 
 
-def recognize(kind: Kind, header: str) -> tuple[str, int] | None:
+def recognize_header(kind: Kind, header: str) -> tuple[str, int] | None:
     """Return the column that a header stands for, and the header's rank. Our own names have rank 0."""
     column = column_of(kind, header)
     return (column.name, 0) if column else _RANKS[kind].get(normalized(header))

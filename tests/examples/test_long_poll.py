@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mesh_storage._queue.receipts import encode
+from mesh_storage._queue.receipts import encode_receipt
 from tests.examples.documented_services import COMMANDS, OPERATOR, enroll, save_programs, serving
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
@@ -99,8 +99,10 @@ def test_service_returns_a_receipt_that_looks_like_a_sqlalchemy_attribute(servic
     path, own = enroll(client, "gw-1")
     device = path.removeprefix("/devices/")
     command_id = client.post(f"{path}/commands", content="reboot", headers=OPERATOR).text
-    token = next(token for token in itertools.count(2**62) if encode(device, command_id, token).startswith("_sa"))
+    token = next(
+        token for token in itertools.count(2**62) if encode_receipt(device, command_id, token).startswith("_sa")
+    )
     raw.execute("UPDATE mesh_deliveries SET token = %s", [token - 1])  # The next claim adds 1.
     assert client.post(f"{path}/commands/claim", headers=own).json() == {
-        encode(device, command_id, token): {"id": command_id, "command": "reboot"}
+        encode_receipt(device, command_id, token): {"id": command_id, "command": "reboot"}
     }

@@ -191,7 +191,7 @@ def test_lock_at_any_step_applies_nothing_twice(url, tmp_path, caplog, case, way
     lines, retried = REVISIONS[case]
     if way_in == "transaction":
         retried = "123" if case in ("no commit", "ignored error") else "1"
-        lines = [f"op.execute({lock_timeouts.build_set_statement()!r})", *lines]
+        lines = [f"op.execute({lock_timeouts.build_set_lock_timeout()!r})", *lines]
     ours = Environment(tmp_path / "ours")
     plain = Environment(tmp_path / "plain")
     for environment in (ours, plain):

@@ -1,7 +1,4 @@
-"""Offer a mapped attribute under a second name that the mapper does not know.
-
-A synonym or a hybrid would occupy that name in the mapper, so an application could no longer use it.
-"""
+"""Offer a mapped attribute under a second name that the mapper does not know."""
 # pyright: reportPrivateUsage=false, reportIncompatibleVariableOverride=false, reportUnknownVariableType=false
 
 from __future__ import annotations
@@ -12,7 +9,10 @@ from sqlalchemy.orm import InstrumentedAttribute
 
 
 class RenamedAttribute(InstrumentedAttribute[Any]):
-    """Behaves like the original attribute, except that a query names its result column `result_name`."""
+    """Behaves like the original attribute, except that a query names its result column `result_name`.
+
+    A synonym or a hybrid would occupy that name in the mapper, so an application could no longer use it.
+    """
 
     __slots__ = ()
     inherit_cache = True

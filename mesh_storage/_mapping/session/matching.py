@@ -74,7 +74,7 @@ def lock_differing(session: Session, found: list[Found]) -> tuple[list[Found], l
     unchanged: list[Found] = []
     changed: list[Found] = []
     for pair in found:
-        (changed if find_differences(*pair) else unchanged).append(pair)
+        (changed if find_changed_values(*pair) else unchanged).append(pair)
     keys = model_of(found[0][0].__class__).keys
     locked = _find_rows(session, [entity for entity, _ in changed], keys, [row for _, row in changed], lock=True)
     for entity, row in locked:
@@ -82,7 +82,7 @@ def lock_differing(session: Session, found: list[Found]) -> tuple[list[Found], l
     return unchanged + [pair for pair in locked if pair[1]], [entity for entity, row in locked if not row]
 
 
-def find_differences(entity: Any, row: dict[str, Any]) -> dict[str, Any]:
+def find_changed_values(entity: Any, row: dict[str, Any]) -> dict[str, Any]:
     model = model_of(entity.__class__)
     values = preparer_of(model).replaced_values(entity) | find_replaced_hash(entity, row)
     return writing.find_differences(model, values, row)
@@ -124,7 +124,7 @@ def _check_version(entity: Any, row: dict[str, Any]) -> None:
     if not (row and is_known) or (expected := preparer.find_expected_version(entity)) is None:
         return
     # The version of an object says nothing about another row, such as that of a copy in another database.
-    if instance_state(entity).key in (None, get_row_key(entity, row)) and find_differences(entity, row):
+    if instance_state(entity).key in (None, get_row_key(entity, row)) and find_changed_values(entity, row):
         preparer.check_version(expected, row)
 
 

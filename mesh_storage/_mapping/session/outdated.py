@@ -1,9 +1,4 @@
-"""Keep the objects of a Session readable after a commit, and read them again when a query returns them.
-
-With `expire_on_commit=True`, they could be read neither under asyncio nor after the block. `populate_existing` would
-unload the relationships that a query does not name, and would hide a conflict by renewing the version of an object
-that this transaction has already read.
-"""
+"""Keep the objects of a Session readable after a commit, and read them again when a query returns them."""
 
 from __future__ import annotations
 
@@ -38,7 +33,12 @@ _State = InstanceState[Any]
 
 
 class OutdatedObjects:
-    """The objects of one Session that no query has returned since the last commit, or since they joined it."""
+    """The objects of one Session that no query has returned since the last commit, or since they joined it.
+
+    With `expire_on_commit=True`, objects could be read neither under asyncio nor after the block. `populate_existing`
+    would unload the relationships that a query does not name, and would hide a conflict by renewing the version of an
+    object that this transaction has already read.
+    """
 
     is_renewing = False
     """Whether a query is running whose objects will be renewed, so that the queries which it causes need not be."""

@@ -34,7 +34,7 @@ class HookedConnection(BaseConnection[Row]):
         """
 
     def _send_command(self, sql: bytes) -> None:
-        if sql_log.logger.isEnabledFor(logging.DEBUG):
+        if sql_log.sql_logger.isEnabledFor(logging.DEBUG):
             sql_log.log_statement(sql)
         self.pgconn.send_query(sql)
 

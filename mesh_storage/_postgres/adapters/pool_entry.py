@@ -1,9 +1,4 @@
-"""Present a connection of the library's pool to SQLAlchemy, and emit its pool events.
-
-`Engine.connect` would emit `checkout` only once, in the thread that opens the connection. The library therefore takes
-only the connection record from SQLAlchemy, and emits `checkout`, `reset` and `checkin` for each use. Under asyncio, the
-constructor and methods must run in SQLAlchemy's greenlet.
-"""
+"""Present a connection of the library's pool to SQLAlchemy, and emit its pool events."""
 
 from __future__ import annotations
 
@@ -19,7 +14,12 @@ _WAS_RESET = PoolResetState(transaction_was_reset=True, terminate_only=False, as
 
 
 class PoolEntry(PoolProxiedConnection):
-    """The DBAPI connection that a SQLAlchemy `Connection` exposes as its `connection` attribute."""
+    """The DBAPI connection that a SQLAlchemy `Connection` exposes as its `connection` attribute.
+
+    `Engine.connect` would emit `checkout` only once, in the thread that opens the connection. The library therefore
+    takes only the connection record from SQLAlchemy, and emits `checkout`, `reset` and `checkin` for each use. Under
+    asyncio, the constructor and methods must run in SQLAlchemy's greenlet.
+    """
 
     def __init__(self, engine: Any) -> None:
         """Open a connection, which emits `first_connect` and `connect`."""

@@ -6,7 +6,7 @@ import math
 from typing import Literal
 
 from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
-from mesh_storage._postgres.replication.wal import ServerState, WalPosition, parse
+from mesh_storage._postgres.replication.wal import ServerState, WalPosition, parse_position
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._util.backoff import Backoff
 from mesh_storage._util.clock import now
@@ -95,7 +95,7 @@ class ReplicaRequirements:
         if options.position:
             raise InvalidInputError("position=True cannot be combined with replica=True", field="position")
         if self._after is not None:
-            self.after = parse(self._after)
+            self.after = parse_position(self._after)
         if self._max_lag is not None:
             self.max_age = check_seconds("max_lag", self._max_lag, _MAX_LAG_S)
 

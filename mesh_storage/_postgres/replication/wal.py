@@ -121,7 +121,7 @@ def after_replay(before: ServerState, row: Row) -> ServerState:
     return before._replace(standby=standby, position=before.position._replace(lsn=lsn or 0))
 
 
-def parse(text: object) -> WalPosition:
+def parse_position(text: object) -> WalPosition:
     match = _TEXT.fullmatch(text) if isinstance(text, str) else None
     if match is None or str(position := WalPosition(*map(int, match.groups()))) != text:
         raise InvalidInputError(

@@ -1,8 +1,4 @@
-"""The token that a transaction stores with its writes, so that the server can tell whether a COMMIT has succeeded.
-
-`pg_xact_status` cannot tell, because another transaction may get the same id after a crash or a failover. The table and
-its functions are in alembic/sql/0040.sql.
-"""
+"""The token that a transaction stores with its writes, so that the server can tell whether a COMMIT has succeeded."""
 
 from __future__ import annotations
 
@@ -22,7 +18,11 @@ _PRUNE = b"""; SET TRANSACTION ISOLATION LEVEL read committed; SET LOCAL synchro
 
 
 class CommitToken:
-    """The token of one COMMIT. The client chooses all of it, because it may never hear from the server."""
+    """The token of one COMMIT. The client chooses all of it, because it may never hear from the server.
+
+    `pg_xact_status` cannot tell, because another transaction may get the same id after a crash or a failover. The table
+    and its functions are in alembic/sql/0040.sql.
+    """
 
     def __init__(self, namespace: str, clock_offset: float, retry_s: float) -> None:
         # The application's work may have changed the `search_path`.

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import NamedTuple
 
-from psycopg.sql import Literal
+from psycopg import sql
 
 from mesh_storage.errors import ConflictError
 from mesh_storage.models import StateEntry
@@ -40,7 +40,7 @@ class Fence(NamedTuple):
         if self.confirmed_until is not None:
             check = b"SELECT set_config('enable_seqscan', 'off', true);" + check
             is_held = b"clock_timestamp() < '%b' FOR KEY SHARE" % self.confirmed_until.isoformat().encode()
-        return check % (Literal(self.name).as_bytes(None), self.token, is_held)
+        return check % (sql.Literal(self.name).as_bytes(None), self.token, is_held)
 
     def conflict(self, present: StateEntry | None) -> ConflictError | None:
         """Return the error for a lost lease, or None if the lease is still held.

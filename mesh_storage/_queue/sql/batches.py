@@ -13,29 +13,30 @@ count_attempts = build_update(
     returning="d.message_id",
 )
 """Stores the attempt counts of deliveries that were claimed without counting the attempt."""
-LOCK = statement(
+LOCK_BATCH = statement(
     f"""
     SELECT locked.seq FROM {lease_rows()} CROSS JOIN LATERAL (
         SELECT d.seq FROM mesh_deliveries AS d WHERE {is_of_lease()} AND {IS_LEASED} FOR UPDATE
     ) AS locked
     """
 )
-LOCK_LANES = statement(
+LOCK_BATCH_LANES = statement(
     f"""
     SELECT locked.key FROM unnest(:key) AS keyed (key) CROSS JOIN LATERAL (
         SELECT key FROM mesh_delivery_lanes AS lane WHERE {is_lane("keyed", many_receivers=False)} FOR UPDATE
     ) AS locked
     """
 )
-LOCATE = statement(f"SELECT CAST(d.ctid AS text) FROM mesh_deliveries AS d, {join_leases(many_receivers=False)}")
-LOCK_LOCATED = statement(
+LOCATE_BATCH = statement(f"SELECT CAST(d.ctid AS text) FROM mesh_deliveries AS d, {join_leases(many_receivers=False)}")
+LOCK_LOCATED_BATCH = statement(
     f"""
     SELECT seq FROM mesh_deliveries
     WHERE ctid = ANY(CAST(:tid AS tid[])) AND {as_filter("token = ANY(:token)")} FOR UPDATE
     """,
     tid="text[]",
 )
-"""Like `LOCK`, but without an index. At 'serializable', reading an index page conflicts with each later insertion into
+"""Like `LOCK_BATCH`, but without an index. At 'serializable', reading an index page conflicts with each later insertion
+into
 that page, so a slow handler would fail for as long as other handlers keep unblocking ordering groups."""
 
 

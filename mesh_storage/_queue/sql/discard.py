@@ -5,10 +5,10 @@ its message. A message that row-level security hides looks the same, so check `M
 
 Other transactions lock an ordering group's row in `mesh_delivery_lanes` before they lock its deliveries. A claim
 already holds delivery locks when it finds an undeliverable delivery, so waiting for the ordering group's lock could
-deadlock. These statements therefore take every lock with SKIP LOCKED, and leave a blocked delivery to a later claim or
-to `maintain`.
+deadlock. The statements that discard them take every lock with SKIP LOCKED, and leave a blocked delivery to a later
+claim or to `maintain`.
 
-Only a single server accepts the variant for many receivers, and it always uses that one, even for one receiver.
+Only a single server accepts their variant for many receivers, and it always uses that one, even for one receiver.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def discard_orphaned(*, many_receivers: bool) -> Statement:
 
 
 @cache
-def release(*, many_receivers: bool) -> Statement:
+def release_orphaned(*, many_receivers: bool) -> Statement:
     """Return the statement that undoes the claim of deliveries that have no visible message and were not deleted.
 
     `:state` is their previous state, and `:counted` is the number that the claim added to their attempts.

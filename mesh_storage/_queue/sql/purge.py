@@ -1,13 +1,4 @@
-"""SQL statements that delete old messages and their results, in steps of a bounded size.
-
-A step examines at most `:step` messages after a `MessagePosition`. It deletes the first `:limit` of those that have no
-delivery, and at most `:step` results. It returns the number of messages that it deleted, the number that it tried to
-delete, and the next position, whose columns are NULL at the end.
-
-A message is kept if it has a result younger than `:result_age`, which may be NULL.
-
-A message that was queued after the snapshot is not deleted, because PostgreSQL rechecks `queued` once it has the lock.
-"""
+"""SQL statements that delete old messages and their results, in steps of a bounded size."""
 
 from __future__ import annotations
 
@@ -23,7 +14,7 @@ _IS_YOUNG = ":result_age IS NOT NULL AND settled_at > (SELECT now() - :result_ag
 # `steps` has a row for each result, or one for a message without results. A CTE is evaluated on demand, so the limit on
 # these rows also ends the scan of `old`. A message is deleted in the step that finds no more of its results.
 # The results of a kept message count toward that limit too, because the search for a young one may have read them all.
-_ON_SERVER = f"""
+_PURGE_ON_SERVER = f"""
     WITH old AS MATERIALIZED (SELECT ctid AS place, timestamp, id, queued {_OLD} ORDER BY timestamp, id LIMIT :step),
     steps AS MATERIALIZED (
         SELECT free.timestamp, free.id, locked.place, CASE WHEN NOT is_kept THEN o.result_place END AS result_place,
@@ -59,7 +50,7 @@ _ON_SERVER = f"""
 """
 # Here, a message has at most one result. However, thousands of messages may have the same position, so a step that
 # reaches its limit is continued at its last message, and not after it.
-_ON_SHARDS = f"""
+_PURGE_ON_SHARDS = f"""
     WITH edge AS MATERIALIZED (SELECT timestamp, id {_OLD} ORDER BY timestamp, id OFFSET :step - 1 LIMIT 1),
     old AS MATERIALIZED (
         SELECT id, timestamp, to_node, queued {_OLD}
@@ -86,7 +77,7 @@ _ON_SHARDS = f"""
 """
 
 
-def _build(sql: str) -> Statement:
+def _build_purge(sql: str) -> Statement:
     return Statement(
         sql,
         before="bigint",
@@ -99,4 +90,14 @@ def _build(sql: str) -> Statement:
     )
 
 
-PURGE = StatementVariants(single_server=_build(_ON_SERVER), distributed=_build(_ON_SHARDS))
+PURGE = StatementVariants(single_server=_build_purge(_PURGE_ON_SERVER), distributed=_build_purge(_PURGE_ON_SHARDS))
+"""SQL statements that delete old messages and their results, in steps of a bounded size.
+
+A step examines at most `:step` messages after a `MessagePosition`. It deletes the first `:limit` of those that have no
+delivery, and at most `:step` results. It returns the number of messages that it deleted, the number that it tried to
+delete, and the next position, whose columns are NULL at the end.
+
+A message is kept if it has a result younger than `:result_age`, which may be NULL.
+
+A message that was queued after the snapshot is not deleted, because PostgreSQL rechecks `queued` once it has the lock.
+"""

@@ -50,6 +50,6 @@ def _find_receiver(arguments: Mapping[str, Any]) -> object:
         return subject.receiver
     if isinstance(subject, str):
         with suppress(InvalidInputError):  # The repository method rejects the receipt.
-            receiver, _, _ = receipts.decode(subject)
+            receiver, _, _ = receipts.decode_receipt(subject)
             return receiver
     return arguments.get("receiver", arguments.get("to_node"))

@@ -1,8 +1,4 @@
-"""The grace period of a periodic task: measure for how long its processes have been able to reach the database.
-
-All processes renew one expiring state entry. It expires only if none of them reaches the database, and the next renewal
-then creates it again. Its age is therefore the time since the last outage, whichever processes have restarted.
-"""
+"""The grace period of a periodic task: measure for how long its processes have been able to reach the database."""
 
 from __future__ import annotations
 
@@ -24,13 +20,18 @@ logger = logging.getLogger("mesh_storage")
 _MIN_TTL_S = 1.0
 _MAX_TTL_S = 10.0
 _OPTIONS = TransactionOptions(timeout=5.0, autocommit=True, overflow=True)
-_CLOCK = Statement("SELECT clock_timestamp()")
+_SERVER_TIME = Statement("SELECT clock_timestamp()")
 _REACH_WORKERS = Statement("SELECT 1 FROM mesh_node_state LIMIT 1")
 """Fails while a Citus worker is down, as the heartbeats of that worker's nodes do."""
 
 
 class AsyncGracePeriod:
-    """Renews a task's uptime entry for the duration of a `with` block, also during a long run."""
+    """Renews a task's uptime entry for the duration of a `with` block, also during a long run.
+
+    All processes renew one expiring state entry. It expires only if none of them reaches the database, and the next
+    renewal then creates it again. Its age is therefore the time since the last outage, whichever processes have
+    restarted.
+    """
 
     def __init__(self, storage: object, pool: AsyncPool, task: str, seconds: float) -> None:
         self._storage = storage
@@ -68,7 +69,7 @@ class AsyncGracePeriod:
             if self._pool.is_distributed:
                 await context.transaction.fetch_all(_REACH_WORKERS)
             entry = await uow.state.find(self._key)
-            ((now,),) = await context.transaction.fetch_all(_CLOCK)
+            ((now,),) = await context.transaction.fetch_all(_SERVER_TIME)
             if entry is not None and entry.updated_at > now:
                 # The clock was set back, so the entry would have survived an outage.
                 with suppress(ConflictError):

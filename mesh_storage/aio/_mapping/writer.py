@@ -18,7 +18,7 @@ from mesh_storage._mapping.session.bulk_refresh import reload_columns
 from mesh_storage._mapping.session.matching import (
     Found,
     check_class,
-    find_differences,
+    find_changed_values,
     find_stored,
     get_row_key,
     lock_differing,
@@ -37,7 +37,7 @@ from mesh_storage.errors import AlreadyExistsError, ConflictError, InvalidInputE
 _PUT_ATTEMPTS = 5
 
 
-class AsyncWriter(Generic[M]):
+class AsyncFlushWriter(Generic[M]):
     """Writes the objects of one call."""
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
@@ -214,7 +214,7 @@ class AsyncWriter(Generic[M]):
         owns = self._load_own_objects(session, found)
         for entity, row in found:
             check_class(entity, row)
-            values = find_differences(entity, row)
+            values = find_changed_values(entity, row)
             preparer_of(model_of(entity.__class__)).check_for_session(entity, values)
             writing.take_over(entity, row, values)
         self._renew_known(session, entities, owns)

@@ -477,7 +477,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         if len(removed) < len(gone):
             for has_lapsed, state, added in ((False, "queued", counted.queued), (True, "leased", counted.lapsed)):
                 if claims := [(*_identity(claim), claim.due_at) for claim in gone if claim.has_lapsed == has_lapsed]:
-                    await self._for_claims(discard_sql.release, claims, state=state, counted=added)
+                    await self._for_claims(discard_sql.release_orphaned, claims, state=state, counted=added)
         return len(removed) + await self._discard_expired(expired)
 
     async def _may_hide_messages(self) -> bool:

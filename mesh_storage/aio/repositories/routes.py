@@ -12,7 +12,7 @@ from mesh_storage._mapping import validation
 from mesh_storage._mapping.criteria_cache import Query
 from mesh_storage._mapping.keyset import Listing
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._nodes.route_directions import ROUTES, RouteDirection, build_conditions, check_direction
+from mesh_storage._nodes.route_directions import ROUTES, RouteDirection, build_route_conditions, check_direction
 from mesh_storage.aio.repositories.model import AsyncModelRepository
 from mesh_storage.models.type_variables import RouteT
 
@@ -25,7 +25,7 @@ def _select_routes(model: ModelInfo[Any], direction: RouteDirection, *, has_targ
     """
     a = sa.bindparam("a", type_=sa.Text)
     b = sa.bindparam("b", type_=sa.Text)
-    conditions = build_conditions(direction, a, b if has_target else None)
+    conditions = build_route_conditions(direction, a, b if has_target else None)
     # OFFSET keeps the planner from walking the primary key, which has the requested order.
     both = sa.union_all(*(model.selected.where(condition).offset(sa.literal_column("0")) for condition in conditions))
     return model.query(both.order_by(both.selected_columns.route_id))
@@ -55,7 +55,7 @@ class AsyncRouteRepository(AsyncModelRepository[RouteT]):
 
     async def _read_routes(self, direction: RouteDirection, ends: dict[str, str]) -> list[RouteT]:
         def build_listing() -> Listing[RouteT]:
-            matches = sa.or_(*build_conditions(direction, ends["a"], ends.get("b")))
+            matches = sa.or_(*build_route_conditions(direction, ends["a"], ends.get("b")))
             return Listing(self._model, [matches], None, is_paged=False)
 
         query = _select_routes(self._model, direction, has_target="b" in ends)

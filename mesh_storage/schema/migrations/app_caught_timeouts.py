@@ -1,8 +1,4 @@
-"""Notice that an application's revision has caught the library's lock timeout.
-
-Revisions often ignore errors such as "already exists". Plain Alembic would wait for the lock, so such a handler does
-not expect a timeout, and would let the revision be recorded without that statement.
-"""
+"""Notice that an application's revision has caught the library's lock timeout."""
 
 from __future__ import annotations
 
@@ -34,7 +30,7 @@ class _Timeouts:
     def note_success(self, statement: str, parameters: object, **_: Any) -> None:
         if self.errors:
             self.errors.pop((statement, repr(parameters)), None)
-        if _SETS_TIMEOUT.search(statement) and statement != lock_timeouts.build_set_statement():
+        if _SETS_TIMEOUT.search(statement) and statement != lock_timeouts.build_set_lock_timeout():
             self.has_own_timeout = True
 
     def end_revision(self) -> None:
@@ -47,8 +43,12 @@ _current: ContextVar[_Timeouts | None] = ContextVar("timeouts", default=None)
 
 
 @contextmanager
-def reraising(connection: sqlalchemy.Connection) -> Generator[Callable[[], None]]:
-    """Yield a function that raises a caught timeout again. Call it before each revision is committed."""
+def reraising_caught_timeouts(connection: sqlalchemy.Connection) -> Generator[Callable[[], None]]:
+    """Yield a function that raises a caught timeout again. Call it before each revision is committed.
+
+    Revisions often ignore errors such as "already exists". Plain Alembic would wait for the lock, so such a handler
+    does not expect a timeout, and would let the revision be recorded without that statement.
+    """
     timeouts = _Timeouts(connection)
     token = _current.set(timeouts)
     sqlalchemy.event.listen(connection, "after_cursor_execute", timeouts.note_success, named=True)
@@ -63,7 +63,7 @@ def reraising(connection: sqlalchemy.Connection) -> Generator[Callable[[], None]
         _current.reset(token)
 
 
-def note_error(context: ExceptionContext) -> None:
+def note_lock_timeout(context: ExceptionContext) -> None:
     """Record a lock timeout. NOWAIT causes the same SQLSTATE, but in another function of the server."""
     timeouts = _current.get()
     error = context.original_exception

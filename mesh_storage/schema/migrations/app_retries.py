@@ -283,7 +283,7 @@ def _listen(engine: sqlalchemy.Engine) -> None:
 
 
 def _set_lock_timeout(connection: sqlalchemy.Connection) -> None:
-    connection.exec_driver_sql(lock_timeouts.build_set_statement())
+    connection.exec_driver_sql(lock_timeouts.build_set_lock_timeout())
 
 
 def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
@@ -299,7 +299,7 @@ def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
 
 
 _LISTENERS: dict[str, Any] = {
-    "handle_error": app_caught_timeouts.note_error,
+    "handle_error": app_caught_timeouts.note_lock_timeout,
     "do_execute": partial(_execute, "execute"),
     "do_executemany": partial(_execute, "executemany"),
     "do_execute_no_params": partial(_execute, "execute"),

@@ -26,7 +26,7 @@ _MISSING_TABLES = f"""
 """
 
 
-def is_needed(connection: sqlalchemy.Connection) -> bool:
+def needs_library_upgrade(connection: sqlalchemy.Connection) -> bool:
     """Return whether the library's schema is missing or too old for this release.
 
     Raises:
@@ -47,7 +47,7 @@ def is_needed(connection: sqlalchemy.Connection) -> bool:
     return False
 
 
-def run(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = lambda: None) -> None:
+def upgrade_library(connection: sqlalchemy.Connection, check_lock: Callable[[], object] = lambda: None) -> None:
     """Upgrade the library's schema to its head revision. The caller must hold the migration lock.
 
     The upgrade runs online, unless the connection is in a transaction or in autocommit mode. The connection's settings

@@ -26,5 +26,5 @@ def non_blocking_timeout_ms() -> int:
     return max(LOCK_TIMEOUT_MS, round(RETRY_PERIOD_S * 1000))
 
 
-def build_set_statement() -> str:
+def build_set_lock_timeout() -> str:
     return f"SET lock_timeout TO '{LOCK_TIMEOUT_MS}ms'"

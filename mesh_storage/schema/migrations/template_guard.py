@@ -1,7 +1,4 @@
-"""Keep migrations away from other databases while the template of the test databases is prepared.
-
-An application's `env.py` usually names its real database, whatever URL a test has put into Alembic's configuration.
-"""
+"""Keep migrations away from other databases while the template of the test databases is prepared."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ _VARIABLE = "MESH_STORAGE_TEST_TEMPLATE_URL"
 
 
 @contextmanager
-def preparing(url: str) -> Generator[None]:
+def preparing_template(url: str) -> Generator[None]:
     """Restrict migrations to this database during the block."""
     outer = os.environ.get(_VARIABLE)
     os.environ[_VARIABLE] = url
@@ -40,23 +37,26 @@ def _check_plain_environment(connection: Connection) -> None:
     """Check the connections of an `env.py` without `run_migrations`. The library's engines have no URL."""
     is_migrating = hasattr(sys.modules.get("alembic.context"), "config")
     if is_migrating and connection.dialect.name == "postgresql" and (database := connection.engine.url.database):
-        check(database)
+        check_allowed_database(database)
 
 
-def get_url() -> str | None:
+def get_template_url() -> str | None:
     """Return the URL of the template that is being prepared, if any."""
     return as_secret(os.environ.get(_VARIABLE))
 
 
-def is_allowed(database: object) -> bool:
+def is_allowed_database(database: object) -> bool:
     """Return whether the database with this name may be migrated now. A template's name is random, and so unique."""
-    url = get_url()
+    url = get_template_url()
     return url is None or parse_url(url)["dbname"] == database
 
 
-def check(database: object) -> None:
-    """Raise `ConfigurationError` unless the database with this name may be migrated now."""
-    if not is_allowed(database):
+def check_allowed_database(database: object) -> None:
+    """Raise `ConfigurationError` unless the database with this name may be migrated now.
+
+    An application's `env.py` usually names its real database, whatever URL a test has put into Alembic's configuration.
+    """
+    if not is_allowed_database(database):
         raise ConfigurationError(
             f"refusing to migrate the database {database!r} while a test database is prepared; use the URL that is "
             "passed to your prepare function, and do not let env.py replace it"

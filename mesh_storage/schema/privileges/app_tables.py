@@ -29,14 +29,14 @@ class AppRelations:
     @classmethod
     def find(cls, connection: Connection, names: Iterable[str]) -> AppRelations:
         """Look up the named relations. Skip those that are missing or that the current role cannot grant access to."""
-        relations = named(connection, names)
+        relations = find_app_relations(connection, names)
         sequences = {name: oid for _, name, oid, kind in relations if kind == "S"}
         tables = {name: oid for _, name, oid, kind in relations if kind != "S"}
         if not tables:
             return cls(sequences=sequences)
         partitions = dict(rows(connection, _PARTITIONS, [*tables.values()]))
         used_sequences = rows(connection, _USED_SEQUENCES, [*tables.values(), *partitions.values()])
-        versions = {name: oid for _, name, oid, _ in named(connection, [FORMER_VERSION_TABLE])}
+        versions = {name: oid for _, name, oid, _ in find_app_relations(connection, [FORMER_VERSION_TABLE])}
         return cls(tables, partitions, sequences | dict(used_sequences), versions)
 
     def since(self, before: AppRelations) -> AppRelations:
@@ -61,7 +61,7 @@ class AppRelations:
         }
 
 
-def names_in(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
+def list_relation_names(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
     """Yield the names of the non-library tables in the metadata, and of the sequences that their columns declare."""
     for name, table in (item for collection in metadata for item in collection.tables.items()):
         if name not in TABLES:
@@ -71,12 +71,12 @@ def names_in(*metadata: sqlalchemy.MetaData) -> Iterator[str]:
                     yield ".".join(filter(None, (default.schema, default.name)))
 
 
-def named(connection: Connection, names: Iterable[str]) -> list[tuple[str, str, int, str]]:
+def find_app_relations(connection: Connection, names: Iterable[str]) -> list[tuple[str, str, int, str]]:
     """Return `(name, qualified name, OID, relkind)` for each named relation that the current role can grant on."""
     return rows(connection, _NAMED, [*names])
 
 
-def schemas(connection: Connection, relations: Iterable[str], *, closed_to: str | None = None) -> list[str]:
+def list_app_schemas(connection: Connection, relations: Iterable[str], *, closed_to: str | None = None) -> list[str]:
     """Return the schemas that contain the given relations.
 
     If `closed_to` names a role, return only the schemas on which that role has no USAGE privilege.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
 from mesh_storage.schema.privileges.api_roles import API_ROLES, SECRET_KEY_ROLE
-from mesh_storage.schema.privileges.app_tables import AppRelations, schemas
+from mesh_storage.schema.privileges.app_tables import AppRelations, list_app_schemas
 from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
 
@@ -98,7 +98,7 @@ def granter_for_app_tables(connection: Connection, names: Sequence[str]) -> Call
         new = AppRelations.find(connection, [*names, *created]).since(before)
         for role, writes in roles.items():
             needed = new.needed(writes=writes)
-            usage = [f"USAGE ON SCHEMA {name}" for name in schemas(connection, needed, closed_to=role)]
+            usage = [f"USAGE ON SCHEMA {name}" for name in list_app_schemas(connection, needed, closed_to=role)]
             execute(connection, *(f"GRANT {clause} TO {quoted(role)}" for clause in (*usage, *clauses(needed))))
         (before, roles) = look()
         known = now

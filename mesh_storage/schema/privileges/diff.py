@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, TABLES, VERSION_TABLE
-from mesh_storage.schema.privileges.app_tables import AppRelations, named, schemas
+from mesh_storage.schema.privileges.app_tables import AppRelations, find_app_relations, list_app_schemas
 from mesh_storage.schema.privileges.required import BECOME, SEQUENCES, Grants, by_table, clauses, is_among, missing
 from mesh_storage.schema.sql_helpers import Connection, column, quoted, rows, value
 
@@ -32,7 +32,9 @@ class Relations:
         """
         library_relations = dict(rows(connection, _LIBRARY_RELATIONS, namespace, [*TABLES, *SEQUENCES]))
         existing = {
-            name for name, qualified, *_ in named(connection, required) if qualified not in library_relations.values()
+            name
+            for name, qualified, *_ in find_app_relations(connection, required)
+            if qualified not in library_relations.values()
         }
         if not_found := ", ".join(sorted({*required} - existing)):
             raise ConfigurationError(
@@ -77,7 +79,7 @@ class Role:
         grantee = self._grantee
         ((database, namespace, owner),) = rows(connection, _DATABASE_SCHEMA_OWNER, self._anchor)
         yield f"GRANT CONNECT ON DATABASE {database} TO {grantee}"
-        yield f"GRANT USAGE ON SCHEMA {', '.join(schemas(connection, needed))} TO {grantee}"
+        yield f"GRANT USAGE ON SCHEMA {', '.join(list_app_schemas(connection, needed))} TO {grantee}"
         if self._by_default:
             yield f"ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA {namespace} REVOKE ALL ON TABLES FROM {grantee}"
         excess = list[tuple[str, str]]()
@@ -117,7 +119,7 @@ class Role:
         ((connects, creates),) = rows(connection, _CONNECT_AND_CREATE, role=role, table=self._anchor)
         not_found = [
             *([] if connects else ["CONNECT ON the database"]),
-            *(f"USAGE ON the schema {closed}" for closed in schemas(connection, needed, closed_to=role)),
+            *(f"USAGE ON the schema {closed}" for closed in list_app_schemas(connection, needed, closed_to=role)),
             *missing(connection, dict(rows(connection, _OIDS, [*needed])), needed, role),
         ]
         if not_found:

@@ -25,9 +25,9 @@ from mesh_storage._changes.log_format import (
     ROWS,
     SIGNATURE,
     TRUNCATE,
-    found,
-    key,
     key_text,
+    select_key_columns,
+    select_table_oid,
 )
 from mesh_storage.errors import ConfigurationError, InvalidInputError, MeshStorageError, SchemaMismatchError
 from mesh_storage.models.table_names import TABLES
@@ -95,7 +95,7 @@ def _execute(op: Operations, table: object, lock: str, check: str, change: str) 
         DO $do$
         DECLARE
             given text := {_literal(table)};
-            relation oid := {found("given")};
+            relation oid := {select_table_oid("given")};
             log_change oid := to_regprocedure('mesh_log_change(oid, text, text)');
             home oid := (SELECT pronamespace FROM pg_proc WHERE oid = log_change);
             path text := current_setting('search_path');
@@ -173,11 +173,11 @@ _CHECK = f"""
             WHEN relispartition THEN given || ' is a partition: name the table that it belongs to'
             WHEN relnamespace = home AND relname IN ({literals(*TABLES)})
             THEN given || ' is a table of mesh_storage: what can be watched of these is watched already'
-            WHEN NOT EXISTS (SELECT FROM {key("relation")} AS part) THEN given || ' has no primary key'
+            WHEN NOT EXISTS (SELECT FROM {select_key_columns("relation")} AS part) THEN given || ' has no primary key'
             ELSE (
                 SELECT given || ' has a key whose text is not the same in every session: '
                     || string_agg(attname || ' ' || known_as, ', ' ORDER BY place)
-                FROM {key("relation")} AS part WHERE NOT stable
+                FROM {select_key_columns("relation")} AS part WHERE NOT stable
             ) END
         FROM pg_class WHERE oid = relation
     );
@@ -209,7 +209,7 @@ _ATTACH = f"""
 # would be slower.
 _CREATE = f"""
     SELECT {SIGNATURE}, {key_text("OLD")}, {key_text("NEW")} INTO signature, before, after
-    FROM {key("relation")} AS part;
+    FROM {select_key_columns("relation")} AS part;
     logs := 'number := ' || log_change::regproc || (
         SELECT CASE relkind WHEN 'p' THEN '(pg_partition_root(TG_RELID), ' ELSE '(TG_RELID, ' END
         FROM pg_class WHERE oid = relation
