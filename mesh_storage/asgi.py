@@ -13,7 +13,7 @@ from typing import Any
 
 from mesh_storage._queue.types import LEASE, Delivery
 from mesh_storage._util import gc_pacing
-from mesh_storage._util.durations import Duration
+from mesh_storage._util.arguments import Duration
 from mesh_storage.aio import AsyncMeshStorage, AsyncStorageView
 from mesh_storage.aio._concurrency.primitives import run_to_end
 from mesh_storage.aio._queue.long_polls import release

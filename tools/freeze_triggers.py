@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mesh_storage._changes.log_format import WATCHED
+from mesh_storage._changes.types import WATCHED
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.schema.triggers import library_tables
 from tools.trigger_functions import define_log_function

@@ -17,16 +17,13 @@ from itertools import pairwise, product
 from types import ModuleType
 from typing import TypeAlias, get_args
 
-from mesh_storage._postgres.insert_template import InsertTemplate
-from mesh_storage._postgres.statement import Statement, StatementVariants
+from mesh_storage._postgres.statement import InsertTemplate, Statement, StatementVariants
 from mesh_storage._queue.types import State
 
-MESSAGING = "mesh_storage._queue"
+QUEUE = "mesh_storage._queue"
 MODULES = (
-    *(f"{MESSAGING}.sql.{name}" for name in ("claim", "ack", "enqueue", "store", "settle", "batches", "outcomes")),
-    *(f"{MESSAGING}.{name}" for name in ("sql.discard", "due_cursor", "due_hint", "sql.delete", "sql.purge")),
-    "mesh_storage._queue.sql.citus",
-    f"{MESSAGING}.sql.backlog",
+    *(f"{QUEUE}.sql.{name}" for name in ("claim", "ack", "enqueue", "store", "settle", "outcomes")),
+    *(f"{QUEUE}.{name}" for name in ("due_polls", "sql.delete", "sql.citus", "sql.backlog")),
 )
 HEADER = """\
 -- The statements of the message queue, as PostgreSQL receives them, but with `:name` in place of `$1`.

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mesh_storage._changes.log_format import EXPIRING, EXPIRY, WATCHED
-from mesh_storage._postgres.index_access import as_filter, seek, seek_next
-from mesh_storage._postgres.index_plans import DISABLED
+from mesh_storage._changes.types import EXPIRING, EXPIRY, WATCHED
+from mesh_storage._postgres.query_plans import DISABLED, as_filter, seek, seek_next
 from mesh_storage._queue.sql.common import is_listed
 from mesh_storage.models import Base
 from mesh_storage.models.table_names import EPOCH, LOG

@@ -12,8 +12,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from mesh_storage._changes.cursor import COMPACTED_BY, DATABASE, TABLES, as_number, select_unseen
-from mesh_storage._changes.log_format import EXPIRY, WATCHED
-from mesh_storage._changes.types import WATCHABLE
+from mesh_storage._changes.types import EXPIRY, WATCHABLE, WATCHED
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._util.clock import now
 from mesh_storage.errors import ConfigurationError

@@ -25,8 +25,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import NamedTuple
 
-from mesh_storage._changes.log_format import WATCHED
-from mesh_storage._changes.types import WATCHABLE
+from mesh_storage._changes.types import WATCHABLE, WATCHED
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.errors import CompactedError, ConfigurationError, InvalidInputError
 

@@ -14,9 +14,8 @@ from operator import itemgetter
 from typing import Any
 
 from mesh_storage._changes.cursor import LATEST, LATEST_READ, Cursor, CursorRow, cursor_of, select_cursor, select_unseen
-from mesh_storage._changes.library_tables import Watched, library_table
-from mesh_storage._changes.log_format import EXPIRY, REPOSITORIES, WATCHED
-from mesh_storage._changes.types import WATCHABLE, Change, Entry, Watchable, name_of
+from mesh_storage._changes.tables import Watched, library_table
+from mesh_storage._changes.types import EXPIRY, REPOSITORIES, WATCHABLE, WATCHED, Change, Entry, Watchable, name_of
 from mesh_storage._kv.sql import omit_reserved
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Plan, Row, Statement

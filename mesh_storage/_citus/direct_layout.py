@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from mesh_storage._citus.shard_map import Shard, ShardMap
 from mesh_storage._postgres.statement import Row, Statement, Step
-from mesh_storage._queue.due_cursor import build_poll
+from mesh_storage._queue.due_polls import build_poll
 from mesh_storage.errors import ConfigurationError
 
 TESTED_MAJOR_VERSIONS = ("13", "14")

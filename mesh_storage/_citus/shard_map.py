@@ -1,4 +1,4 @@
-"""Find the shard and the worker of a receiver or a node, without asking the server for each name.
+"""Hash a receiver or a node as Citus does, to find its partition, shard and worker without asking the server.
 
 The map is only used to group and sort rows. Citus routes every row, or the worker checks it, so an outdated map cannot
 misplace one.
@@ -6,13 +6,15 @@ misplace one.
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_right
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import NamedTuple
 
-from mesh_storage._citus.partitions import hash_text
+from mesh_storage._mapping import validation
 from mesh_storage._postgres.statement import Row, Statement
-from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.models.base import NAME_LENGTH
 
 _HAS_COMPOSITE_KEY = "SELECT indnkeyatts > 1 FROM pg_index WHERE indrelid = {table} AND indisprimary"
 IS_DISTRIBUTED = Statement(_HAS_COMPOSITE_KEY.format(table="'mesh_messages'::regclass"))
@@ -38,6 +40,12 @@ SHARDS = Statement(
     AND shardminvalue IS NOT NULL GROUP BY 1, 2, 3 ORDER BY 2
     """
 )
+
+_MAX_SHARDS = 64_000
+_HASHES = 2**32
+_MASK = 2**32 - 1
+_SEED = 0x9E3779B9 + 3923095
+_BLOCK = struct.Struct("<3I")
 
 
 class Shard(NamedTuple):
@@ -79,3 +87,51 @@ class ShardMap:
         """The placement of node states."""
         self.has_functions = has_functions
         self.has_numbers = has_numbers
+
+
+def partition(key: str, count: int) -> int:
+    """Return the partition of a key, from 0 to `count - 1`, without contacting a database.
+
+    It is the index of the shard that holds `key` in a new Citus table with `count` shards, counted from the lowest hash
+    range. The result is the same in every process and every release, so you can store it.
+
+    Args:
+        key: A node's id, a receiver, or any other text that PostgreSQL can store.
+        count: The number of partitions, from 1 to 64,000, which is the most that Citus allows.
+
+    Raises:
+        InvalidInputError: An argument is invalid. The error names the argument.
+    """
+    key = validation.text("key", key, empty=True)
+    count = validation.integer("count", count, 1, _MAX_SHARDS)
+    offset = hash_text.__wrapped__(key) + _HASHES // 2  # The cache would keep keys of any length.
+    return min(offset // (_HASHES // count), count - 1)  # The last shard also takes the remainder.
+
+
+@lru_cache(maxsize=2**18)  # Hashing costs as much as the rest of a batched call, and a fleet repeats its names.
+def hash_text(text: str) -> int:
+    """Return the hash that a little-endian server computes in a UTF-8 database.
+
+    The hash is PostgreSQL's `hashtext`, or Bob Jenkins' lookup3. It cannot change, because hash indexes depend on it.
+    """
+    data = text.encode(errors="replace")
+    end = len(data) - len(data) % _BLOCK.size
+    a = b = c = _SEED + len(data)
+    for x, y, z in _BLOCK.iter_unpack(data[:end]):
+        a = (a + x) & _MASK
+        b = (b + y) & _MASK
+        c = (c + z) & _MASK
+        for bits in (4, 6, 8, 16, 19, 4):
+            a, b, c = b, c + b, (a - c) ^ _rotate(c, bits)
+    x, y, z = _BLOCK.unpack(data[end:].ljust(_BLOCK.size, b"\0"))
+    a = a + x
+    b = b + y
+    c = c + (z << 8)
+    for bits in (14, 11, 25, 16, 4, 14, 24):
+        a, b, c = b, (c ^ b) - _rotate(b, bits), a
+    return int(b + 2**31) % 2**32 - 2**31
+
+
+def _rotate(word: int, bits: int) -> int:
+    word &= _MASK
+    return (word << bits | word >> 32 - bits) & _MASK

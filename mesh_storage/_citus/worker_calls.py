@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 
-from mesh_storage._nodes.heartbeat_sql import NODE_STATES
+from mesh_storage._nodes.sql import NODE_STATES
 from mesh_storage._postgres.statement import Plan, Statement
 from mesh_storage._util.clock import now
 

@@ -13,7 +13,7 @@ from mesh_storage._citus import worker_calls
 from mesh_storage._citus.shard_map import Shard, ShardMap
 from mesh_storage._kv.sql import STATE, check_ttl
 from mesh_storage._mapping.table_sql import KeyValueStatements
-from mesh_storage._nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
+from mesh_storage._nodes.sql import MERGE_MANY, NODE_STATES
 from mesh_storage._postgres.statement import Row, Statement, index_by_key
 
 Item = tuple[str, Any, timedelta | None]

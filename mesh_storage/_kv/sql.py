@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from mesh_storage._kv.task_schedule import RESERVED_PREFIX
+from mesh_storage._kv.timing import RESERVED_PREFIX
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, KeyValueStatements
 from mesh_storage._postgres.statement import Plan, Statement
-from mesh_storage._util.durations import CENTURY_S, check_duration
+from mesh_storage._util.arguments import CENTURY_S, check_duration
 from mesh_storage.models import ConfigEntry, RoutingEntry, StateEntry
 
 _LIVE = f"(expires_at IS NULL OR expires_at > {CLOCK_TIMESTAMP})"

@@ -1,4 +1,4 @@
-"""Decide which repository calls may take the fast path. All other calls run through a SQLAlchemy Session.
+"""Decide which repository calls may use precompiled SQL. Listeners and other features require a Session.
 
 The fast path compiles a statement once and sends it directly, bypassing SQLAlchemy's execution layer and unit of work.
 It supports only the column types of `has_fast_type`, and the model features that this module does not exclude.
@@ -8,23 +8,136 @@ Before you allow another feature on the fast path, add a test strategy that gene
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache
+from inspect import getclosurevars
 from types import NoneType
 from typing import Any, cast
 
 import sqlalchemy as sa
-from sqlalchemy.orm import RelationshipProperty
+from sqlalchemy.orm import Mapper, RelationshipProperty
 from sqlalchemy.sql import visitors
 
+from mesh_storage._adapters.sqlalchemy import INSTANCE_EVENT_WRAPPER, events_of, get_listeners
 from mesh_storage._mapping.column_codecs import has_fast_type
-from mesh_storage._mapping.listeners import ALL_CALLS, READS, WRITES, FallbackReasons
 from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage.models.join_keys import reveal_hash
+
+READS, WRITES = ALL_CALLS = "reads", "writes"
 
 _MAPPER_EVENTS = ("before_insert", "after_insert", "before_update", "after_update")
 _INSTANCE_EVENTS = {"load": (READS,), "refresh": (READS, WRITES), "refresh_flush": (WRITES,), "expire": (WRITES,)}
 """Instance events whose listeners require a Session. Reconstructors, composites and `Mutable` types also listen for
 these events."""
+
+
+class FallbackReasons:
+    """Tracks the model features and event listeners that force reads or writes to use a Session."""
+
+    def __init__(self) -> None:
+        self._features: dict[str, list[str]] = {call: [] for call in ALL_CALLS}
+        self._listeners: dict[str, list[tuple[str, Collection[Any]]]] = {call: [] for call in ALL_CALLS}
+        self.by_call: dict[str, list[Collection[Any]]] = {call: [features] for call, features in self._features.items()}
+        """`any(by_call[READS])` is true if reads may need a Session. `blocks` then decides for one model.
+
+        The check is fast, and it also detects event listeners that are registered later.
+        """
+
+    def add(self, feature: str, calls: Collection[str]) -> None:
+        for call in calls:
+            self._features[call].append(feature)
+
+    def watch(self, target: object, events: Mapping[str, Sequence[str]], noun: str) -> None:
+        """Track the listeners of SQLAlchemy events.
+
+        `events` maps each event name to the calls (reads or writes) that need a Session if the event has a
+        listener.
+        """
+        for event, calls in events.items():
+            for listeners in get_listeners(target, event):
+                for call in calls:
+                    self.by_call[call].append(listeners)
+                    self._listeners[call].append((f"{event} {noun}", listeners))
+
+    def blocks(self, call: str, mapper: Mapper[Any]) -> bool:
+        """Return whether this kind of call needs a Session for a model."""
+        for obstacles in filter(None, self.by_call[call]):
+            for obstacle in tuple(obstacles):  # Another thread may register a listener.
+                if not ignores_model(obstacle, mapper):
+                    return True
+        return False
+
+    def reasons(self, call: str, mapper: Mapper[Any]) -> Iterator[str]:
+        yield from self._features[call]
+        for name, listeners in self._listeners[call]:
+            if not all(ignores_model(listener, mapper) for listener in tuple(listeners)):
+                yield name
+
+
+@lru_cache(256)
+def _read_closure(function: Any, name: str) -> Any:
+    return getclosurevars(function).nonlocals.get(name)
+
+
+_AFFECTED_CLASSES: dict[str, Callable[[Any], Collection[type] | None]] = {
+    "sqlalchemy_utils.aggregates.AggregationManager.construct_aggregate_queries": (
+        lambda method: getattr(method.__self__, "generator_registry", None)
+    ),
+    "sqlalchemy_utils.observer.PropertyObserver.invoke_callbacks": (
+        lambda method: getattr(method.__self__, "callback_map", None)
+    ),
+    "sqlalchemy_utils.listeners.auto_delete_orphans.<locals>.delete_orphan_listener": (
+        lambda function: [_read_closure(function, "parent_class") or object]
+    ),
+    # This listener only clears a cache of query results when a Session expires an object.
+    "sqlalchemy_utils.proxy_dict.expire_proxy_dicts": lambda _: (),
+    # The library's own listener only concerns objects that a Session reloads.
+    "mesh_storage._mapping.session.reloading.note_refresh": lambda _: (),
+    # These only concern meshes that were read, which the fast path does not write.
+    "mesh_storage.models.join_keys.reveal_hash": lambda _: (),
+    "mesh_storage.models.join_keys.hide_hash": lambda _: (),
+}
+"""For each known listener, a function that returns the classes on whose objects it acts, or None if that is unknown.
+
+They are recognized by name, so that their libraries need not be installed. tests/mapping/extension_cases.py compares
+each entry with a Session, and fails if a library renames what is read here.
+"""
+_DELEGATING_METHODS = {
+    "sqlmodel.ext.asyncio.session.AsyncSession.execute",
+    "sqlmodel.orm.session.Session.execute",
+    "sqlmodel.orm.session.Session.query",
+}
+
+
+def ignores_model(listener: Any, mapper: Mapper[Any]) -> bool:
+    """Return whether a listener is known to do nothing for the objects of a mapped class and its subclasses."""
+    name = _qualify(listener)
+    if name == INSTANCE_EVENT_WRAPPER:
+        return ignores_model(_read_closure(listener, "fn"), mapper)
+    if name not in _AFFECTED_CLASSES:
+        return False
+    mapper.registry.configure(cascade=True)  # A listener learns about new models only when they are configured.
+    classes = _AFFECTED_CLASSES[name](listener)
+    if not classes:
+        return classes is not None
+    return not any(issubclass(mapper.class_, other) or issubclass(other, mapper.class_) for other in [*classes])
+
+
+def has_insert_listener(mapper: Mapper[Any]) -> bool:
+    """Return whether the application listens for `before_insert`, where it may still set or convert values."""
+    listeners = events_of(mapper).before_insert
+    return bool(listeners) and any(listener is not reveal_hash for listener in listeners)
+
+
+def only_delegates(method: object) -> bool:
+    """Return whether a method of a Session subclass is known to do nothing but call the method that it overrides."""
+    return _qualify(getattr(method, "__wrapped__", method)) in _DELEGATING_METHODS  # SQLModel adds `@deprecated`.
+
+
+def _qualify(function: object) -> str:
+    """Return where a function is defined. Unlike `__qualname__`, this is not copied by `functools.wraps`."""
+    code = getattr(function, "__code__", None)
+    return "" if code is None else f"{function.__module__}.{code.co_qualname}"
 
 
 def _model_features(model: ModelInfo[Any]) -> Iterator[tuple[str, Sequence[str]]]:

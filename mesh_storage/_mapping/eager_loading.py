@@ -16,7 +16,7 @@ from mesh_storage._mapping.column_codecs import NUMBER, internal, numbered_rows
 from mesh_storage._mapping.criteria_cache import Bound, Query, cached
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.related_objects import list_loadable
-from mesh_storage._postgres.index_access import look_up, seek_expression
+from mesh_storage._postgres.query_plans import look_up, seek_expression
 from mesh_storage._postgres.statement import Plan, Row
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState

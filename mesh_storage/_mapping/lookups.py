@@ -20,7 +20,7 @@ from mesh_storage._mapping.column_codecs import internal, stored_type
 from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.write_values import preparer_of
-from mesh_storage._postgres.index_access import look_up
+from mesh_storage._postgres.query_plans import look_up
 from mesh_storage._postgres.statement import IDENTITIES, Plan, Row
 from mesh_storage.errors import InvalidInputError
 

@@ -13,9 +13,8 @@ from sqlalchemy.dialects.postgresql import JSONB
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.row_loader import Loader, M
 from mesh_storage._postgres import jsonb
-from mesh_storage._postgres.insert_template import InsertTemplate
-from mesh_storage._postgres.statement import Plan, Row, Statement
-from mesh_storage._postgres.value_size import CallTooLargeError
+from mesh_storage._postgres.jsonb import CallTooLargeError
+from mesh_storage._postgres.statement import InsertTemplate, Plan, Row, Statement
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
 from mesh_storage.models.inspection import attribute_names, columns_of, table_of

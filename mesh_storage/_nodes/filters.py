@@ -1,18 +1,29 @@
-"""The filters that every method which selects nodes takes. `listing.py` converts them to SQL."""
+"""The filters that select nodes, which `listing.py` converts to SQL, and the directions that select their routes."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable
 from types import EllipsisType
-from typing import Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypeAlias, TypedDict, get_args
+
+import sqlalchemy as sa
 
 from mesh_storage._call_modes import Method
 from mesh_storage._mapping import validation
+from mesh_storage._mapping.model_info import model_of
 from mesh_storage._nodes.selectors import Selector
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models import Route
 
 NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
 """The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
+
+ROUTES = model_of(Route)
+
+RouteDirection: TypeAlias = Literal["out", "in", "both"]
+"""Selects the routes that lead away from a node, to it, or either way. A bidirectional route leads both ways."""
+_DIRECTIONS = get_args(RouteDirection)
 
 
 class NodeFilters(TypedDict, total=False):
@@ -54,3 +65,27 @@ def takes_filters(method: Method) -> Method:
     ]
     vars(method)["__signature__"] = signature.replace(parameters=[self, criteria, *filters, *options])
     return method
+
+
+def check_direction(direction: RouteDirection) -> RouteDirection:
+    if direction not in _DIRECTIONS:
+        raise InvalidInputError("direction must be 'out', 'in' or 'both'", field="direction")
+    return direction
+
+
+def build_route_conditions(direction: RouteDirection, a: Any, b: Any) -> list[Any]:
+    """Return two SQL conditions for the routes of node `a`, one for each end of a route. No route matches both.
+
+    If `b` is not None, the other end of the route must be node `b`.
+    """
+    source = ROUTES.columns["source_node_id"]
+    target = ROUTES.columns["target_node_id"]
+    near, far = (target, source) if direction == "in" else (source, target)
+    forward = [near == a]
+    backward = [far == a]
+    if b is not None:
+        forward.append(far == b)
+        backward.append(near == b)
+    if direction != "both":
+        backward.append(ROUTES.columns["bidirectional"])
+    return [sa.and_(*forward), sa.and_(*backward)]

@@ -17,15 +17,15 @@ from sqlalchemy.sql.expression import Grouping
 from mesh_storage._mapping import pagination, validation
 from mesh_storage._mapping.column_codecs import internal
 from mesh_storage._mapping.criteria_cache import Bound, Rows
-from mesh_storage._mapping.keyset import LIMIT, KeysetPosition, Listing
 from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._mapping.pagination import LIMIT, KeysetPosition, Listing
 from mesh_storage._nodes.filters import NodeFilters
 from mesh_storage._nodes.selectors import Requirement, parse_selector
-from mesh_storage._postgres.index_access import seek_expression
+from mesh_storage._postgres.query_plans import seek_expression
 from mesh_storage._postgres.statement import IDENTITIES, Plan
 from mesh_storage._postgres.timestamps import MAX_TIME, MIN_TIME
 from mesh_storage.models import Node, NodeState
-from mesh_storage.models.column_types import as_status, clamp_timestamp_sql
+from mesh_storage.models.base import as_status, clamp_timestamp_sql
 from mesh_storage.models.inspection import LABELS, table_of
 
 NODES = model_of(Node)

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, TypeAlias, cast
 
-from mesh_storage._mapping import labels, validation
+from mesh_storage._mapping import validation
 from mesh_storage.errors import InvalidInputError
 
 Selector: TypeAlias = str | Mapping[str, str | Collection[str]]
@@ -38,7 +38,7 @@ def parse_selector(selector: object) -> list[Requirement]:
     if isinstance(selector, str):
         requirements = _Parser(validation.text("selector", selector, _MAX_LENGTH, empty=True)).parse()
     elif isinstance(selector, Mapping):
-        by_key = labels.check_label_keys("selector", cast("object", selector))
+        by_key = validation.check_label_keys("selector", cast("object", selector))
         requirements = [_convert_item(key, value) for key, value in by_key.items()]
     else:
         raise InvalidInputError(f"selector must be a str or a mapping, not {type(selector).__name__}", field="selector")
@@ -56,7 +56,7 @@ def _convert_item(key: str, accepted: Any) -> Requirement:
     values: Collection[object] = [accepted]
     if isinstance(accepted, Collection) and not isinstance(accepted, (str, bytes, Mapping)):
         values = cast("Collection[object]", accepted)
-    return Requirement(key, tuple(sorted({labels.check_label_value("selector", key, value) for value in values})))
+    return Requirement(key, tuple(sorted({validation.check_label_value("selector", key, value) for value in values})))
 
 
 class _Parser:
@@ -87,8 +87,8 @@ class _Parser:
         return Requirement(key, None)
 
     def _read_key(self) -> str:
-        if not labels.LABEL_KEY.fullmatch(self._token.group()):
-            raise self._build_error(f"a key of {labels.LABEL_KEY_RULE}")
+        if not validation.LABEL_KEY.fullmatch(self._token.group()):
+            raise self._build_error(f"a key of {validation.LABEL_KEY_RULE}")
         return self._advance()
 
     def _read_values(self) -> tuple[str, ...]:
@@ -106,10 +106,11 @@ class _Parser:
         if token in ("", ",", ")"):
             return ""
         try:
-            value = labels.check_label_value("selector", "", token if _WORD.fullmatch(token) else json.loads(token))
+            value = validation.check_label_value("selector", "", token if _WORD.fullmatch(token) else json.loads(token))
         except (ValueError, InvalidInputError):
             raise self._build_error(
-                f"a value of up to {labels.MAX_LABEL_LENGTH} characters, as a word or a JSON string in double quotes"
+                f"a value of up to {validation.MAX_LABEL_LENGTH} characters, "
+                "as a word or a JSON string in double quotes"
             ) from None
         self._advance()
         return value

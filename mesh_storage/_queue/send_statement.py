@@ -13,10 +13,10 @@ from mesh_storage._queue.sql.claim import MESSAGES
 from mesh_storage._queue.sql.enqueue import KEY_LENGTH, digest_receivers, receivers_of
 from mesh_storage._queue.sql.store import CHECKS
 from mesh_storage._queue.types import check_times
-from mesh_storage._util.durations import Duration
+from mesh_storage._util.arguments import Duration
 from mesh_storage.models import Message
-from mesh_storage.models.delivery_tables import DELIVERIES, LANES
 from mesh_storage.models.runtime import RECEIVERS_DIGEST
+from mesh_storage.models.tables import DELIVERIES, LANES
 
 # Sessions choose their database, and transaction managers notice a write, by the outermost statement and its model.
 _STORE = sa.insert(Message).values(queued=sa.true())

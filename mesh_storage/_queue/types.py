@@ -1,16 +1,24 @@
-"""The `Delivery` and `Backlog` types, and validation of the arguments of queue operations."""
+"""The `Delivery` and `Backlog` types, the receipts that identify a delivery, and the validation of queue arguments.
 
+A device can pass a receipt to any process. A receipt is not a secret and does not authenticate its holder.
+"""
+
+from __future__ import annotations
+
+import base64
+import struct
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, TypeAlias
+from zlib import crc32
 
 from mesh_storage._mapping import validation
-from mesh_storage._queue import receipts
-from mesh_storage._util.durations import CENTURY_S, YEAR_S, check_duration, check_seconds
+from mesh_storage._util.arguments import CENTURY_S, YEAR_S, check_duration, check_seconds
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Message
-from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.models.base import NAME_LENGTH
 from mesh_storage.models.runtime import CLAIMED_ROW
 
 LEASE = timedelta(seconds=30)
@@ -21,6 +29,9 @@ State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
 """The state of an unacknowledged delivery: claimable now (`due`), claimable later (`delayed`), claimed (`leased`),
 blocked by an earlier delivery with the same key (`waiting`), or dead-lettered (`dead`)."""
 _REASON_LENGTH = 10_000
+
+_MAX_LENGTH = 2_000
+"""The maximum receipt length in characters, which is enough for the longest receiver name and message id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +62,7 @@ class Delivery:
     @property
     def receipt(self) -> str:
         """A URL-safe string that any process can use to settle this delivery. A receipt is not a secret."""
-        return receipts.encode_receipt(self.receiver, get_message_id(self), self.token)
+        return encode_receipt(self.receiver, get_message_id(self), self.token)
 
 
 Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
@@ -102,7 +113,7 @@ def by_receiver(deliveries: Claims) -> dict[str, list[Delivery]]:
 
 def _parse_receipt(receipt: str) -> Delivery:
     """Build a `Delivery` from a receipt. Its message has only an id, and an empty `to_node`."""
-    receiver, message_id, token = receipts.decode_receipt(receipt)
+    receiver, message_id, token = decode_receipt(receipt)
     return Delivery(Message(id=message_id, from_node="", to_node="", content=b""), receiver, 0, token, None)
 
 
@@ -160,3 +171,24 @@ def check_times(delay: object, expires: object) -> dict[str, timedelta | None]:
         return {"delay": check_delay(delay), "expires": None}
     lifetime = check_duration("expires", expires, CENTURY_S)
     return {"delay": min(check_delay(delay), lifetime), "expires": lifetime}
+
+
+def encode_receipt(receiver: str, message_id: str, token: int) -> str:
+    """Return the receipt for a claim. A checksum prevents a truncated receipt from matching another message."""
+    claim = struct.pack("!q", token) + f"{receiver}\0{message_id}".encode()
+    return base64.urlsafe_b64encode(struct.pack("!I", crc32(claim)) + claim).rstrip(b"=").decode()
+
+
+def decode_receipt(receipt: str) -> tuple[str, str, int]:
+    """Return the receiver, message id and lease token that a receipt encodes."""
+    # From Python 3.15, `urlsafe_b64decode` warns if a damaged receipt contains "+" or "/".
+    standard = receipt[:_MAX_LENGTH].replace("-", "+").replace("_", "/")
+    with suppress(ValueError, struct.error):
+        decoded = base64.b64decode(f"{standard}==")
+        (token,) = struct.unpack_from("!q", decoded, 4)
+        receiver, message_id = decoded[12:].decode().split("\0")
+        if receiver and message_id and encode_receipt(receiver, message_id, token) == receipt:
+            return receiver, message_id, token
+    raise InvalidInputError(
+        "the string is not a delivery receipt, or the receipt was truncated or modified", field="deliveries"
+    )

@@ -17,7 +17,7 @@ import re
 
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
-from mesh_storage._postgres.index_access import as_filter, seek
+from mesh_storage._postgres.query_plans import as_filter, seek
 from mesh_storage._postgres.statement import Identity, Parameters, Plan, Statement
 from mesh_storage._raft.types import StoredState
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from mesh_storage import health, schema
-from mesh_storage._postgres.replication.wal import ServerState
+from mesh_storage._postgres.replication import ServerState
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools

@@ -21,7 +21,7 @@ from mesh_storage._mapping.snapshots import check_not_undone, note_undone
 from mesh_storage._mapping.table_sql import KeyValueStatements, values_by_key
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.statement import Row, Statement
-from mesh_storage._util.durations import Duration
+from mesh_storage._util.arguments import Duration
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.models.base import mark_stored

@@ -11,9 +11,8 @@ from typing import NoReturn, Self
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import Retry
-from mesh_storage._util.call_sites import find_call_site, is_first_report
+from mesh_storage._util.callers import EDITING, OPEN_UNIT, find_call_site, is_first_report
 from mesh_storage._util.clock import now
-from mesh_storage._util.open_unit import EDITING, OPEN_UNIT
 from mesh_storage.aio._concurrency.primitives import current_owner
 from mesh_storage.aio._postgres.checkout import NO_CONNECTION
 from mesh_storage.aio._postgres.pool import AsyncPool

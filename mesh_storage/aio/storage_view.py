@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar, cast, overload
 
 from mesh_storage._mapping.model_info import M, model_of
 from mesh_storage._postgres.transaction.options import Durability
-from mesh_storage._util.durations import Duration
+from mesh_storage._util.arguments import Duration
 from mesh_storage.aio import repositories
 from mesh_storage.aio._direct.call import Target
 from mesh_storage.aio._direct.executor import AsyncCallExecutor
@@ -21,7 +21,7 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.aio.unit_of_work import repository_class
 from mesh_storage.models import Mesh, Node, Route
-from mesh_storage.models.type_variables import MeshT, NodeT, RouteT
+from mesh_storage.models.infrastructure import MeshT, NodeT, RouteT
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""Truncate and reload existing tables during a restore, preserving the user-defined objects on those tables.
+"""Lock, truncate and reload existing tables during a restore, preserving the user-defined objects on those tables.
 
 Objects that would block or slow down the load are dropped and recreated in the same transaction: foreign keys, NOT
 VALID constraints, and indexes that have no dependents. Triggers are disabled during the load.
@@ -7,23 +7,28 @@ VALID constraints, and indexes that have no dependents. Triggers are disabled du
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, suppress
+import math
+import time
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import psycopg
 
 from mesh_storage import schema
-from mesh_storage.backup import catalog, locks, newer_tables
+from mesh_storage._postgres.blocking import engine
+from mesh_storage.backup import catalog
 from mesh_storage.backup.app_tables import find_with_partitions, is_version
 from mesh_storage.backup.arguments import Progress, Report
 from mesh_storage.backup.catalog import Name
 from mesh_storage.backup.manifest import Manifest
-from mesh_storage.errors import ConflictError, MissingReferenceError
+from mesh_storage.errors import ConflictError, MissingReferenceError, StorageTimeoutError, UnavailableError
 from mesh_storage.models import table_names
+from mesh_storage.schema import table_lookup
 from mesh_storage.schema.migrations import frozen_sql
-from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows
+from mesh_storage.schema.migrations.runner import IN_USE
+from mesh_storage.schema.sql_helpers import Driver, column, execute, oid_of, quoted, rows, value
 from mesh_storage.schema.table_lookup import Location
 from mesh_storage.schema.triggers import library_tables as library_triggers
 
@@ -32,6 +37,39 @@ logger = logging.getLogger("mesh_storage")
 UNCHANGED = "nothing was changed"
 _Dropped: TypeAlias = list[tuple[str, str]]
 """The names of dropped objects, each paired with the SQL that recreates the object."""
+
+_EXCLUSIVE = "ACCESS EXCLUSIVE"
+_LOCK_TIMEOUT_S = 0.3
+"""The longest time, in seconds, that one lock wait may block other sessions. The same value is used as the delay
+between attempts to lock the tables."""
+_ATTEMPTS = 3
+"""The number of partly successful lock attempts after which the gate sessions are opened. An attempt is partly
+successful if it locked the first table but not all remaining tables."""
+_GATED_S = 8.0
+"""The longest time, in seconds, for which the gate sessions block other sessions."""
+_MIN_LOCK_TIMEOUT_MS = 1
+"""The lock timeout, in milliseconds, for a table that is expected to be unlocked. NOWAIT is not used, because it would
+fail whenever a gate session is waiting for the same table."""
+_MILLISECONDS = "SELECT setting::int FROM pg_settings WHERE name = %s"
+# A running unit of work may be stuck in a lock queue behind a gate session (see the module docstring). PostgreSQL
+# reorders the queue after `deadlock_timeout`, so a shorter timeout ends that wait sooner. Changing `deadlock_timeout`
+# requires a superuser or GRANT SET ON PARAMETER.
+_SHORTEN_DEADLOCK_TIMEOUT = """
+    SELECT set_config('deadlock_timeout', '20ms', true) WHERE has_parameter_privilege('deadlock_timeout', 'SET')
+"""
+_HOLDERS = """
+    SELECT string_agg(format('server process %%s (%%L)', pid, application_name), ', ' ORDER BY pid)
+    FROM pg_stat_activity WHERE pid <> pg_backend_pid()
+    AND pid IN (SELECT pid FROM pg_locks WHERE granted AND relation = to_regclass(%s))
+"""
+
+_COLUMNS_ADDED_WITH_TABLES: Mapping[tuple[str, str], str] = {
+    ("mesh_consensus_log", "data"): "0019",
+    ("mesh_deliveries", "expires_at"): "0027",
+}
+"""Maps a `(table, column)` pair to the revision that added the column and also created new tables. If an earlier
+release took the backup, the dump may contain the column but not the new tables."""
+_KNOWN = (*table_names.TABLES, table_names.FORMER_VERSION_TABLE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +98,7 @@ def lock(existing: Existing, connect: Mapping[str, Any]) -> None:
     if existing.oids:
         log = [quoted(existing.location.namespace, table) for table in table_names.LOG_TABLES]
         locked = _query_qualified(existing.connection, _LOCKED, oids=existing.oids, log=log)
-        locks.lock_tables(existing.connection, connect, [table for (table,) in locked])
+        _lock_tables(existing.connection, connect, [table for (table,) in locked])
 
 
 def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_all: bool) -> list[Name]:
@@ -76,7 +114,7 @@ def check(existing: Existing, manifest: Manifest, *, overwrite: bool, overwrite_
     unnamed = find_with_partitions(
         existing.connection, [name for key, name in manifest.own_tables.items() if key not in named]
     )
-    unnamed |= newer_tables.list_newer_tables(existing.connection, manifest)  # These may be the application's tables.
+    unnamed |= list_newer_tables(existing.connection, manifest)  # These may be the application's tables.
     if protected := sorted(".".join(name) for name in filled if name in unnamed):
         raise ConflictError(
             f"the restore would replace the rows of the application's tables {', '.join(protected)}; {UNCHANGED}. To "
@@ -316,3 +354,150 @@ _SEQUENCES = """
     WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass AND deptype IN ('a', 'i')
     AND refobjid = ANY(%(tables)s::text[]::regclass[]) AND atttypid = ANY('{int2, int4, int8}'::regtype[])
 """
+
+
+def _lock_tables(connection: Driver, connect: Mapping[str, Any], tables: Sequence[str]) -> None:
+    """Lock the tables exclusively until the transaction ends, waiting at most `lock_timeout`.
+
+    Holding one lock while waiting for the next can deadlock. The restore therefore waits for a lock only while it holds
+    no lock that blocks other sessions. Each attempt first waits for the table that the previous attempt failed to lock.
+    The attempt then locks the remaining tables if they become free shortly afterwards.
+
+    Under steady traffic, the tables may never all be free at the same time. In that case, the restore opens one extra
+    session per table, called a gate session. A gate session waits for an exclusive lock on its table, so new units of
+    work queue behind the gate session.
+
+    Units of work that have already started can still finish, although a wait cycle forms. A running unit of work waits
+    for a gate session, the gate session waits for the restore, and the restore waits for the unit of work. PostgreSQL
+    resolves this cycle by reordering the lock's wait queue, without aborting any transaction (see storage/lmgr/README
+    in the PostgreSQL source). The server checks for cycles after a wait has lasted `deadlock_timeout`.
+
+    `connect` holds the connection arguments for the gate sessions.
+    """
+    limit: int = value(connection, _MILLISECONDS, "lock_timeout")
+    end = time.monotonic() + (limit / 1000 or math.inf)
+    # An ACCESS SHARE lock conflicts only with ACCESS EXCLUSIVE. The gate sessions request ACCESS EXCLUSIVE, so they
+    # have to wait for this lock. Units of work are not blocked by this lock.
+    _lock(connection, ", ".join(tables), "ACCESS SHARE", end)
+    order = [*tables]
+    contended_attempts = 0
+    while (busy_table := _try_to_lock(connection, order, end)) is not None:
+        if time.monotonic() > end:
+            table = busy_table.removeprefix("ONLY ")
+            holders = value(connection, _HOLDERS, table) or "different sessions on each attempt"
+            raise StorageTimeoutError(
+                f"the table {table} was locked for longer than lock_timeout ({limit / 1000:g} s), by {holders}; "
+                "nothing was changed"
+            )
+        contended_attempts += busy_table != order[0]
+        order.sort(key=busy_table.__ne__)
+        if contended_attempts == _ATTEMPTS:
+            contended_attempts = 0
+            with _gates(connect, order):
+                if _let_through(connection, order, min(end, time.monotonic() + _GATED_S)):
+                    break
+        time.sleep(_LOCK_TIMEOUT_S)
+    connection.execute(f"SET LOCAL lock_timeout = {limit}".encode())
+
+
+def _try_to_lock(connection: Driver, order: Sequence[str], end: float) -> str | None:
+    """Wait for the lock on the first table, then briefly try to lock the remaining tables.
+
+    Return the name of a table that could not be locked, or None on success.
+    """
+    first, *remaining = order
+    busy_table: str | None = first
+    with suppress(*IN_USE), connection.transaction():
+        # SHARE UPDATE EXCLUSIVE blocks no unit of work, and makes the server cancel any autovacuum that holds a
+        # conflicting lock.
+        _lock(connection, first, "SHARE UPDATE EXCLUSIVE", end)
+        _lock(connection, first, _EXCLUSIVE, time.monotonic() + _LOCK_TIMEOUT_S)
+        soon = time.monotonic() + _LOCK_TIMEOUT_S
+        while (busy_table := _take_free(connection, remaining)) is not None:
+            if time.monotonic() > soon:
+                raise psycopg.errors.LockNotAvailable
+    return busy_table
+
+
+def _take_free(connection: Driver, tables: Iterable[str]) -> str | None:
+    """Lock all tables without waiting. Return the first table that could not be locked, or None on success."""
+    table = None
+    with suppress(*IN_USE), connection.transaction():
+        for table in tables:
+            _lock(connection, table, _EXCLUSIVE, 0)
+        return None
+    return table
+
+
+def _let_through(connection: Driver, tables: Sequence[str], end: float) -> bool:
+    """Wait for the running transactions to end, then lock all tables. Return False on timeout.
+
+    The caller must have opened the gate sessions, which hold back new transactions.
+    """
+    value(connection, _SHORTEN_DEADLOCK_TIMEOUT)
+    deadlock_timeout: float = value(connection, _MILLISECONDS, "deadlock_timeout") / 1000
+    while _take_free(connection, tables) is not None:
+        if time.monotonic() > end:
+            return False
+        for table in tables:
+            with suppress(*IN_USE), connection.transaction(force_rollback=True):
+                _lock(connection, table, _EXCLUSIVE, min(end, time.monotonic() + 2 * deadlock_timeout))
+    return True
+
+
+@contextmanager
+def _gates(connect: Mapping[str, Any], tables: Iterable[str]) -> Generator[None]:
+    """For the duration of the block, open one session per table that waits for an exclusive lock on that table.
+
+    If the server rejects a connection, the remaining tables get no gate session.
+    """
+    limit = f"SET LOCAL lock_timeout = '{2 * _GATED_S}s'"
+    with ExitStack() as stack:
+        with suppress(UnavailableError):
+            for table in tables:
+                gate = engine.connect(connect)
+                stack.callback(gate.close)
+                catalog.set_up(gate)
+                gate.pgconn.send_query(f"BEGIN; {limit}; LOCK TABLE {table} IN {_EXCLUSIVE} MODE".encode())
+                stack.callback(gate.cancel_safe, timeout=_LOCK_TIMEOUT_S)
+        yield
+
+
+def _lock(connection: Driver, tables: str, mode: str, end: float) -> None:
+    remaining_ms = 0 if end == math.inf else max(_MIN_LOCK_TIMEOUT_MS, round((end - time.monotonic()) * 1000))
+    connection.execute(f"SET LOCAL lock_timeout = {remaining_ms}; LOCK TABLE {tables} IN {mode} MODE".encode())
+
+
+def list_newer_tables(connection: Driver, manifest: Manifest) -> dict[Name, int]:
+    """Return the OIDs of the backup's library tables that exist in the database but are unknown to this release.
+
+    During a rolling release, the previous release can take a backup of the upgraded schema. The manifest then records
+    the previous release's head revision, although the dump has the columns and tables of a later revision.
+    """
+    unknown = (name for table, name in manifest.ours.items() if table not in _KNOWN)
+    return {name: oid for name in unknown if (oid := oid_of(connection, quoted(*name)))}
+
+
+def check_newer_tables(manifest: Manifest, columns: Mapping[Name, Collection[str]], filled: Collection[Name]) -> None:
+    """Raise if the restore has emptied one of the `filled` tables, which an earlier release has left out."""
+    shown = (
+        revision
+        for (table, name), revision in _COLUMNS_ADDED_WITH_TABLES.items()
+        if name in columns.get((manifest.namespace, table), ())
+    )
+    revision = max([manifest.revision, *shown])
+    missing = table_lookup.missing(revision, manifest.ours)
+    if emptied := [table for table in missing if (manifest.namespace, table) in filled]:
+        raise ConflictError(
+            f"the backup has columns of revision {revision} but lacks that revision's tables {', '.join(emptied)}, "
+            "because an earlier release took it, so their rows would be lost; nothing was changed. Restore a backup "
+            "of a newer mesh_storage, or empty these tables first"
+        )
+    if missing:
+        logger.warning(
+            "the backup has columns of revision %s but lacks that revision's tables %s, because an earlier release "
+            "took it; these tables stay empty",
+            revision,
+            ", ".join(missing),
+            extra={"event": "restore", "revision": revision, "left_out": missing},
+        )

@@ -9,7 +9,7 @@ from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import INIT_LISTENERS, get_listeners, originals_of
-from mesh_storage._util.open_unit import EDITING
+from mesh_storage._util.callers import EDITING
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import READER
 from mesh_storage.models.inspection import attribute_names, key_names

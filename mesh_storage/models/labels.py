@@ -16,8 +16,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import InstrumentedAttribute
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import STATE, get_annotations
-from mesh_storage._adapters.sqlalchemy.renamed_attribute import RenamedAttribute
+from mesh_storage._adapters.sqlalchemy import STATE, RenamedAttribute, get_annotations
 from mesh_storage.models.inspection import LABELS
 
 MAX_LABELS = 64

@@ -9,14 +9,13 @@ from opentelemetry.trace import NoOpTracer, get_tracer
 
 from mesh_storage._adapters.opentelemetry import Series, follow_tracer
 from mesh_storage._postgres.connect.target import Server
-from mesh_storage._postgres.observer_protocols import LeaseStatus, PoolStatus, WatchStatus
-from mesh_storage._postgres.replication.routing import Reason
+from mesh_storage._postgres.observers import LeaseStatus, PoolStatus, WatchStatus
+from mesh_storage._postgres.replication import Reason
 from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage._util import clock
 from mesh_storage._util.fork_safety import renew_after_fork
 from mesh_storage.telemetry import Telemetry
-from mesh_storage.telemetry.attributes import describe_database, describe_pool
-from mesh_storage.telemetry.instruments import SCOPE, Values, alive, instruments_of
+from mesh_storage.telemetry.instruments import SCOPE, Values, alive, describe_database, describe_pool, instruments_of
 from mesh_storage.telemetry.server_gauges import Gauge, Statistics
 from mesh_storage.telemetry.spans import ObservedMethod, ObservedUnitOfWork, UnitOfWorkSpan
 from mesh_storage.version import __version__

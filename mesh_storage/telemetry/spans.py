@@ -13,8 +13,7 @@ from mesh_storage._adapters.opentelemetry import Series
 from mesh_storage._postgres.transaction.retry import Retry
 from mesh_storage.errors import MeshStorageError
 from mesh_storage.models.aggregates import AGGREGATES
-from mesh_storage.telemetry.attributes import Attributes, describe_failure
-from mesh_storage.telemetry.instruments import Instruments
+from mesh_storage.telemetry.instruments import Attributes, Instruments, describe_failure
 
 _TABLES = {aggregate.name: aggregate.table_name for aggregate in AGGREGATES}
 _MULTI_TABLE_OPERATIONS = {"nodes.with_state": (_TABLES["nodes"], _TABLES["node_states"])}

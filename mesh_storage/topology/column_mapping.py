@@ -10,21 +10,39 @@ import re
 from collections import defaultdict
 from itertools import takewhile
 
-from mesh_storage.topology.addresses import choose_address, has_addresses, is_host, parse_address
-from mesh_storage.topology.columns import COLUMNS, DIRECTIONS, column_of, is_labels, list_examples, normalized, quoted
+from mesh_storage.topology.columns import (
+    COLUMNS,
+    COMMON_VALUES,
+    DIRECTIONS,
+    SYNONYMS,
+    choose_address,
+    column_of,
+    find_misspelled,
+    has_addresses,
+    is_host,
+    is_labels,
+    list_examples,
+    normalized,
+    parse_address,
+    quoted,
+    recognize_header,
+)
 from mesh_storage.topology.grids import find_column
 from mesh_storage.topology.records import (
     CONVERT,
     ENDS,
     HEADER,
     LENIENT,
+    Layout,
+    Options,
     Problem,
     RefusalError,
+    Row,
+    Table,
     choose_column,
+    is_blank,
     show_option,
 )
-from mesh_storage.topology.synonyms import COMMON_VALUES, SYNONYMS, find_misspelled, recognize_header
-from mesh_storage.topology.tables import Layout, Options, Row, Table, is_blank
 
 _REQUIRED = frozenset({"name", "ip_address", "source", "target"})
 _MAYBE_ADDRESS = re.compile(r"^ip|ip(v?[46])?\d?$|addr|^host(name)?$|^mgmt|^management")

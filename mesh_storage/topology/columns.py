@@ -1,22 +1,24 @@
-"""The columns of topology files: their names, their defaults, and the conversion of their values."""
+"""The columns of topology files: their names here and in other tools, their defaults, and the conversion of values."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from decimal import Decimal
-from typing import Any, NamedTuple
+from difflib import SequenceMatcher
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, NamedTuple, cast
 
 import sqlalchemy as sa
 
 from mesh_storage._mapping import validation
-from mesh_storage._mapping.labels import check_labels
+from mesh_storage._mapping.validation import check_labels
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Mesh, Node, Route
-from mesh_storage.models.column_types import as_status
+from mesh_storage.models.base import as_status
 from mesh_storage.models.inspection import LABELS, LIBRARY_OBJECTS
-from mesh_storage.topology.records import Kind
+from mesh_storage.topology.records import Kind, is_blank
 
 SINGULAR = {"meshes": "mesh", "nodes": "node", "routes": "route"}
 DIRECTIONS = {"undirected": True, "mutual": True, "bidirectional": True, "directed": False}
@@ -31,6 +33,76 @@ _AMBIGUOUS = re.compile(r"[+-]?[1-9]\d{0,2}([.,])\d{3}", re.ASCII)
 _MAX_NUMBER_LENGTH = 1000
 _NOT_ATTRIBUTES = {"created", "updated", "version", "mesh_id", "source_node_id", "target_node_id", LABELS}
 """The table columns that each database assigns itself, or that `COLUMNS` represents in another form."""
+
+SYNONYMS: dict[Kind, dict[str, tuple[str, ...]]] = {
+    "meshes": {},
+    "nodes": {
+        "name": (
+            "nome nom nombre naam nazwa имя 名称 名前",
+            "hostname devicename devicehostname computername machinename servername switchname routername gerätename",
+            "sysname systemname assetname vmname 主机名 设备名称",
+            "host device node",
+            "label",
+            "displayname visiblename sharedname caption",
+            "fqdn dnsname",
+            "server switch router computer machine",
+        ),
+        "ip_address": (
+            (
+                "ip ipaddr primaryip primaryipaddress managementip managementipaddress mgmtip mgmtipaddress deviceip "
+                "hostip ipaddresshost deviceipdns ansiblehost ipadresse adresseip endereçoip direcciónip indirizzoip "
+                "ip地址 ipアドレス"
+            ),
+            "addresses ipaddresses ips tailscaleips",
+            "ipv4 ipv4address primaryip4 primaryipv4",
+            "ipv6 ipv6address primaryip6 primaryipv6",
+            "interfacesip",
+        ),
+        "id": ("id", "nodeid"),
+        "description": ("notes",),
+        "platform": ("platformname", "os", "operatingsystem"),
+        "status": ("devicestatus", "devicestatusname", "statusname"),
+        "version": ("clientversion",),
+    },
+    "routes": {
+        "source": (
+            "sourcenode sourcedevice sourcehost srcdevice sideadevice terminationadevice devicea adevice localdevice",
+            "from src fromnode fromdevice nodea node1 device1",
+            "sourceid sourcenodeid fromid",
+        ),
+        "target": (
+            (
+                "targetnode targetdevice targethost dstdevice destinationdevice sidebdevice terminationbdevice deviceb "
+                "bdevice zdevice remotedevice"
+            ),
+            "to dst dest destination tonode todevice nodeb node2 device2",
+            "targetid targetnodeid toid",
+        ),
+        "direction": ("direction", "type"),
+    },
+}
+"""Groups of equally likely headers, the most likely group first. `id` and `direction` are used but not stored."""
+UNDIRECTED_SOURCES = frozenset({"sideadevice", "terminationadevice", "devicea", "adevice", "nodea", "node1", "device1"})
+"""The headers of lists of cables, which have no direction."""
+ROLES = frozenset({"server", "switch", "router", "computer", "machine"})
+"""The synonyms that are more often the role of a device than a header."""
+COMMON_VALUES = ROLES | {"host", "device", "node", "label"}
+"""The synonyms of `name` that do not prove that a line is a header."""
+_RANKS = {
+    kind: {
+        word: (name, rank)
+        for name, groups in columns.items()
+        for rank, group in enumerate(groups, 1)
+        for word in group.split()
+    }
+    for kind, columns in SYNONYMS.items()
+}
+_SIMILARITY = 0.82
+_MAX_LENGTH_DIFFERENCE = 2
+
+_PLACEHOLDERS = frozenset({"-", "--", "\u2013", "\u2014", "?", "n/a", "na", "none", "null", "unknown", "dhcp", "tbd"})
+_PREFIX_LENGTH = re.compile(r"/[\d.]+$")
+_DNS_NAME = re.compile(r"(?!(\d+\.){3}[^.]*$)([\w-]{1,63}\.){1,126}[^\W\d][\w-]*\.?")
 
 
 class Column(NamedTuple):
@@ -202,3 +274,60 @@ def list_examples(names: list[str], limit: int = 3) -> str:
 def count_rows(number: int, kind: Kind) -> str:
     """Return a phrase such as `1 node` or `2 routes`."""
     return f"{number:,} {kind if number != 1 else SINGULAR[kind]}"
+
+
+def recognize_header(kind: Kind, header: str) -> tuple[str, int] | None:
+    """Return the column that a header stands for, and the header's rank. Our own names have rank 0."""
+    column = column_of(kind, header)
+    return (column.name, 0) if column else _RANKS[kind].get(normalized(header))
+
+
+def find_misspelled(kind: Kind, header: str, present: Iterable[str]) -> str | None:
+    """Return the missing column of which an unknown header is probably a misspelling."""
+    word = normalized(header)
+    for name in sorted(COLUMNS[kind].keys() - {*present, "labels"}):
+        known = normalized(name)
+        if word[:1] != known[0] or word == known or abs(len(word) - len(known)) > _MAX_LENGTH_DIFFERENCE:
+            continue
+        has_one_typo = len(word) == len(known) and sum(map(str.__ne__, word, known)) == 1
+        if has_one_typo or sorted(word) == sorted(known) or SequenceMatcher(None, word, known).ratio() > _SIMILARITY:
+            return name
+    return None
+
+
+def parse_address(value: Any) -> IPv4Address | IPv6Address | None:
+    """Return the IP address in a value that may have a prefix length, or None."""
+    try:
+        return ip_address(_PREFIX_LENGTH.sub("", str(value).strip()))
+    except ValueError:
+        return None
+
+
+def choose_address(cell: Any) -> Any:
+    """Return a cell's address without its prefix length. From a list, choose the first that is not link-local."""
+    if isinstance(cell, list):
+        items = cast("list[object]", cell)
+        usable = (item for item in items if not ((address := parse_address(item)) and address.is_link_local))
+        return choose_address(next((item for item in usable if isinstance(item, str)), None))
+    if is_blank(cell) or str(cell).lower() in _PLACEHOLDERS:
+        return None
+    parts = re.findall(r"[^\s,;]+", str(cell).replace(" / ", " "))
+    if parts and parts != [str(cell)] and all(map(parse_address, parts)):
+        return choose_address(parts)
+    return drop_prefix_length(cell)
+
+
+def drop_prefix_length(cell: Any) -> Any:
+    """Return an IP address without its prefix length, and any other value unchanged."""
+    return str(cell).strip().partition("/")[0] if "/" in str(cell) and parse_address(cell) else cell
+
+
+def is_host(value: Any) -> bool:
+    """Return whether a value is an IP address or a DNS name with a domain."""
+    return bool(parse_address(value) or _DNS_NAME.fullmatch(str(value)))
+
+
+def has_addresses(cells: list[Any], is_address: Callable[[Any], object] = parse_address) -> bool:
+    """Return whether at least half of the filled cells contain an address."""
+    values = [*filter(None, map(choose_address, cells))]
+    return bool(values) and 2 * sum(bool(is_address(value)) for value in values) >= len(values)

@@ -15,8 +15,15 @@ from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.base import new_id, new_ids
 from mesh_storage.models.labels import MAX_LABELS
 from mesh_storage.sync.unit_of_work import UnitOfWork
-from mesh_storage.topology.addresses import choose_address, drop_prefix_length
-from mesh_storage.topology.columns import ATTRIBUTES, SINGULAR, count_rows, list_examples, quoted
+from mesh_storage.topology.columns import (
+    ATTRIBUTES,
+    SINGULAR,
+    choose_address,
+    count_rows,
+    drop_prefix_length,
+    list_examples,
+    quoted,
+)
 from mesh_storage.topology.records import (
     ALL_SKIPPED,
     CREATE_NODES,
@@ -30,9 +37,8 @@ from mesh_storage.topology.records import (
     choose_column,
     show_option,
 )
-from mesh_storage.topology.repeated_names import find_siblings, match_suffixes
 from mesh_storage.topology.row_conversion import NO_ADDRESS
-from mesh_storage.topology.row_validation import Collector
+from mesh_storage.topology.row_validation import Collector, find_siblings, match_suffixes
 
 CHUNK_SIZE = 2000
 _Link = tuple[str, str, Record]

@@ -1,13 +1,19 @@
-"""The contents of a topology file, independent of the file's format."""
+"""The contents of a topology file in any format: raw rows, their options and size limits, and validated records.
+
+docs/importing.md lists the limits.
+"""
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias
+from enum import Enum, auto
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 from mesh_storage.errors import InvalidInputError
+
+T = TypeVar("T")
 
 Kind: TypeAlias = Literal["meshes", "nodes", "routes"]
 Values: TypeAlias = dict[str, Any]
@@ -22,6 +28,15 @@ LENIENT = "--lenient"
 CREATE_NODES = "--create-nodes"
 Report: TypeAlias = Callable[[str, int, int], None]
 """A progress callback, which receives the name of the step, the number of finished rows and the total number."""
+EMPTY = object()
+"""Stands for an empty cell."""
+SAMPLE_SIZE = 200
+"""The number of values by which a column is recognized."""
+
+MAX_BYTES = {"csv": 256 << 20, "json": 256 << 20, "graphml": 256 << 20, "xlsx": 64 << 20}
+"""The limit of a workbook applies to its unpacked size."""
+MAX_JSON_VALUES = 8_000_000
+MAX_JSON_COLUMNS = 100_000
 
 
 @dataclass(slots=True)
@@ -121,7 +136,7 @@ class InvalidFileError(InvalidInputError):
 
 
 class RefusalError(Exception):
-    """Carries the problems of one attempt to `refusals.py`, which turns them into an `InvalidFileError`."""
+    """Carries the problems of one attempt to `topology/files.py`, which turns them into an `InvalidFileError`."""
 
     def __init__(self, source: str, problems: list[Problem], warnings: Sequence[str] = ()) -> None:
         super().__init__(source)
@@ -138,3 +153,117 @@ def list_locations(locations: list[str]) -> str:
 def unreadable(source: str, cause: str) -> InvalidInputError:
     """Return the error for a file that cannot be read as a whole."""
     return InvalidInputError(f"cannot import {source}: {cause}", field="path")
+
+
+@dataclass(frozen=True)
+class Options:
+    """The caller's choices. See `import_file`."""
+
+    format: str | None = None
+    columns: Mapping[str, str] = field(default_factory=dict[str, str])
+    labels: Mapping[str, str] = field(default_factory=dict[str, str])
+    is_lenient: bool = False
+    sheet: str | None = None
+    encoding: str = "utf-8"
+    creates_nodes: bool = False
+    keeps_extra: bool = False
+    """Whether to fill in `Record.extra`, which an import does not need."""
+    has_several_files: bool = False
+    """Whether links may refer to the ids in another file."""
+    pipes: dict[str, list[bytes]] = field(default_factory=dict[str, list[bytes]])
+    """The contents of the files that can be read only once, which a refusal needs to try other options."""
+
+
+@dataclass(frozen=True)
+class BrokenCell:
+    """A cell of a workbook that has an error or an uncalculated formula instead of a value."""
+
+    problem: str
+
+    def __str__(self) -> str:
+        return "#ERROR"
+
+
+class Row(NamedTuple):
+    """One row, item or element of a file."""
+
+    location: str
+    cells: dict[str, Any]
+    """The values by header."""
+    id: str | None = None
+    """The id that the file's structure gives a node."""
+    bidirectional: bool | None = None
+    """The direction that the file's structure gives a link."""
+
+
+class Layout(Enum):
+    """The facts about a table that follow from its file's structure."""
+
+    PLAIN = auto()  # A sheet or a list, which has only its headers to go by.
+    INVENTORY = auto()  # A JSON list of another tool, such as `devices`.
+    KEYED = auto()  # A JSON object, whose keys can serve as names.
+    NODE_LINK = auto()
+    GRAPHML = auto()
+
+
+@dataclass
+class Table:
+    """The rows of one kind in a file."""
+
+    kind: Kind
+    samples: dict[str, list[Any]]
+    """The first values that are not blank, for each header."""
+    rows: Iterable[Row | Problem]
+    decimal_mark: str = "."
+    layout: Layout = Layout.PLAIN
+    is_response: bool = False
+    """Whether the rows are under a JSON key such as `results`, which does not identify their kind."""
+    is_grid: bool = False
+    """Whether the rows are the lines of a CSV file or a sheet."""
+    has_broken_cells: bool = False
+    quoted_rows: frozenset[str] = frozenset()
+    """The locations of the rows whose leading `#` is in quotes, and therefore starts no comment."""
+
+
+def is_blank(value: Any) -> bool:
+    """Return whether a cell has no value."""
+    return value is EMPTY or value is None or value == [] or (isinstance(value, str) and not value.strip())
+
+
+def sample_columns(rows: Iterable[Row | Problem]) -> dict[str, list[Any]]:
+    """Return the headers of the rows, each with its first values."""
+    samples: dict[str, list[Any]] = {}
+    for row in rows:
+        if isinstance(row, Row):
+            for header, value in row.cells.items():
+                values = samples.setdefault(header, [])
+                if len(values) < SAMPLE_SIZE and not is_blank(value) and not isinstance(value, BrokenCell):
+                    values.append(value)
+    return samples
+
+
+def drain(items: list[T]) -> Iterator[T]:
+    """Yield and remove the items of a list, so that their memory can be reused."""
+    items.reverse()
+    while items:
+        yield items.pop()
+
+
+class SizeBudget:
+    """The share of the size limits that the files of one import have used."""
+
+    _used = 0.0
+
+    def spend(self, source: str, file_format: str, size: int) -> None:
+        """Account for `size` more bytes, and reject the file if they exceed the limit."""
+        self._used += size / MAX_BYTES[file_format]
+        if self._used > 1:
+            subject = "the unpacked workbook" if file_format == "xlsx" else "the input"
+            limit = f"{MAX_BYTES[file_format] >> 20} MiB for {file_format}"
+            raise unreadable(source, f"{subject} is larger than the limit of {limit}; import it in parts")
+
+
+def check_value_count(source: str, format_name: str, count: int, size: int) -> None:
+    """Reject a file that is far denser than an export, which has 9 bytes per value. A parsed value needs 110 bytes."""
+    if count > (limit := max(MAX_JSON_VALUES, size // 4)):
+        raise unreadable(source, f"the file has more than {limit:,} {format_name} values; import it in parts")

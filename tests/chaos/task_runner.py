@@ -12,8 +12,8 @@ import threading
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage
-from mesh_storage._kv.task_schedule import SCHEDULE_PREFIX, TaskSchedule
-from mesh_storage.sync._leases import task_loop
+from mesh_storage._kv.timing import SCHEDULE_PREFIX, TaskSchedule
+from mesh_storage.sync._leases import tasks
 from tests.chaos.consumer import settings
 
 INTERVAL_S = 0.25
@@ -28,7 +28,7 @@ def work(uow):
 
 
 def main(url, lease):
-    task_loop._LEASE_S = float(lease)
+    tasks._LEASE_S = float(lease)
     stop = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.read(), stop.set()), daemon=True).start()
     with MeshStorage.open(settings=settings(url), lazy=True) as storage:

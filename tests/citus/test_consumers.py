@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from mesh_storage._kv.task_schedule import UPTIME_PREFIX
+from mesh_storage._kv.timing import UPTIME_PREFIX
 from mesh_storage.errors import UnavailableError
 from tests.citus.cluster import message, sql, unique
 from tests.support.both_apis import opener

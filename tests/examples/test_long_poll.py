@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from mesh_storage._queue.receipts import encode_receipt
+from mesh_storage._queue.types import encode_receipt
 from tests.examples.documented_services import COMMANDS, OPERATOR, enroll, save_programs, serving
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed

@@ -2,9 +2,8 @@
 
 from datetime import UTC, datetime, timedelta
 
-from mesh_storage._queue.consumer_options import ConsumeOptions
-from mesh_storage._queue.due_cursor import POLL
-from mesh_storage._queue.due_hint import HINT, PROBE
+from mesh_storage._queue.due_polls import HINT, POLL, PROBE
+from mesh_storage._queue.handlers import ConsumeOptions
 from mesh_storage.sync._queue.consumer_queue import ConsumerQueue
 from tests.history.background import ITEMS
 from tests.history.case import Case

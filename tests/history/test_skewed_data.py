@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from mesh_storage._postgres.index_plans import IndexPlans
+from mesh_storage._postgres.query_plans import IndexPlans
 from tests.history import skewed
 from tests.history.budget import SIZES
 from tests.history.cases import CASES

@@ -13,7 +13,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from mesh_storage import Message, StorageTimeoutError, UnavailableError, schema
-from mesh_storage._postgres.adapters.pool_entry import PoolEntry
+from mesh_storage._postgres.adapters.sqlalchemy_events import PoolEntry
 from mesh_storage._postgres.connect.url import as_url
 from tests.postgres.conftest import backend
 from tests.support import batches

@@ -13,8 +13,8 @@ import pytest
 import sqlalchemy as sa
 
 from mesh_storage import ConflictError, Delivery, MeshStorage, Message, SerializationError, UnitOfWork
-from mesh_storage.aio._leases import task_loop as async_task_loop
-from mesh_storage.sync._leases import task_loop
+from mesh_storage.aio._leases import tasks as async_tasks
+from mesh_storage.sync._leases import tasks
 from tests.postgres.conftest import Admin, setting
 from tests.support.both_apis import Open, opener
 from tests.support.pgbouncer import pgbouncer
@@ -201,7 +201,7 @@ def test_takeover_waits_for_a_fenced_commit_that_has_lost_its_second_connection(
 def test_concurrent_tasks_use_the_default_level_and_outlast_their_leases(
     storage: MeshStorage, level: str, admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (task_loop, async_task_loop):
+    for module in (tasks, async_tasks):
         monkeypatch.setattr(module, "_LEASE_S", 2 * LEASE_S)
     stop = threading.Event()
     together = threading.Barrier(2, timeout=30)

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from sqlalchemy import func, text
 
 from mesh_storage import Mesh, MeshStorageError, Node
-from mesh_storage._postgres import index_plans
+from mesh_storage._postgres import query_plans
 from mesh_storage._postgres.statement import Plan, Statement
 from mesh_storage.sync._postgres import connection
 from tests.support.helpers import Undo, listening, node, opened, trigger
 from tests.support.pgbouncer import pgbouncer
 
-SETTINGS = "concat_ws(' ', {})".format(", ".join(f"current_setting('{name}')" for name in index_plans.DISABLED))
+SETTINGS = "concat_ws(' ', {})".format(", ".join(f"current_setting('{name}')" for name in query_plans.DISABLED))
 LIBRARY_QUERY = Statement(f"SELECT {SETTINGS} FROM mesh_changes_epoch")
 FAILING_QUERY = Statement("SELECT 1 / (count(*) - 1) FROM mesh_changes_epoch")
 CALLS = st.sampled_from(["library", "library", "criteria", "session", "driver"])
@@ -147,7 +147,7 @@ def test_indirect_trigger_sees_the_usual_settings(mesh_storage_url, raw, functio
 
 def test_library_triggers_are_recognized(raw):
     names = raw.execute("SELECT tgfoid::regproc::text FROM pg_trigger WHERE tgname ~ '^(mesh|nodes|routes)_'")
-    assert {name for (name,) in names} <= {*index_plans.TRIGGER_FUNCTIONS}
+    assert {name for (name,) in names} <= {*query_plans.TRIGGER_FUNCTIONS}
 
 
 @pytest.mark.parametrize(

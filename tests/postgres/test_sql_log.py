@@ -9,7 +9,7 @@ from psycopg.sql import SQL, Literal
 from sqlalchemy import text
 
 from mesh_storage import Node
-from mesh_storage._postgres.sql_log import log_statement
+from mesh_storage._postgres.statement import log_statement
 from tests.support import both_apis, reusable_database
 
 mesh_storage_url = reusable_database.mesh_storage_url

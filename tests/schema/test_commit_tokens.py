@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import text
 
 from mesh_storage import MeshStorage, backup, schema
-from mesh_storage._postgres.transaction import commit_token
+from mesh_storage._postgres.transaction import states
 from tests.support.helpers import opened
 from tests.support.postgres_servers import new_server, unused_port
 from tests.support.tcp_proxy import CommitRelay, relayed
@@ -95,7 +95,7 @@ def test_commits_prune_the_table_without_conflicts(mesh_storage_url, raw, monkey
     options = {"attempts": 1, "isolation": isolation}
     raw.execute("DELETE FROM mesh_commits WHERE complete_since IS NULL")
     raw.execute(EXPIRED, [5000])
-    monkeypatch.setattr(commit_token, "_COMMITS_PER_PRUNING", 1)
+    monkeypatch.setattr(states, "_COMMITS_PER_PRUNING", 1)
     with opened(mesh_storage_url) as storage, ThreadPoolExecutor(4) as threads:
         assert [*threads.map(write, "abcd")] == [*"abcd"]
     assert (value(raw, TOKENS), value(raw, f"{TOKENS} AND stored")) == (200, 200)
@@ -124,7 +124,7 @@ def test_pruning_continues_after_the_clock_was_set_back(raw):
 @pytest.mark.heavy
 @pytest.mark.timeout(1800)
 def test_table_has_stopped_growing_after_a_million_runs(programs, monkeypatch):
-    monkeypatch.setattr(commit_token, "RETENTION_S", 0.0)  # One attempt counts as 2 s.
+    monkeypatch.setattr(states, "RETENTION_S", 0.0)  # One attempt counts as 2 s.
     sizes = []
     with new_server(programs, "-c", "autovacuum_naptime=1s", "-c", "fsync=off", port=unused_port()) as server:
         server.create()

@@ -24,7 +24,7 @@ from sqlalchemy import event
 from mesh_storage import MeshStorageError, StorageTimeoutError, UnavailableError, schema
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage.schema import deploy
-from mesh_storage.schema.migrations import lock_timeouts, ops, runner
+from mesh_storage.schema.migrations import ops, runner
 from mesh_storage.testing import Databases
 from tests.backup.helpers import SYSTEM_15, system_server
 from tests.schema import legacy
@@ -75,7 +75,7 @@ def test_only_one_of_five_concurrent_upgrades_applies_migrations(legacy_url: str
 
 
 def test_upgrade_times_out_waiting_for_migration_lock(legacy_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_timeouts, "MIGRATION_LOCK_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(runner, "MIGRATION_LOCK_TIMEOUT_S", 0.5)
     with (
         runner.migration_lock(server(legacy_url).connect),
         pytest.raises(StorageTimeoutError, match="another process has been migrating"),
@@ -89,7 +89,7 @@ def test_upgrade_times_out_on_table_lock_and_names_blocking_session(
 ) -> None:
     schema.upgrade(legacy_url, "0001")
     before = legacy.structure(legacy_url)
-    monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 1.0)
+    monkeypatch.setattr(runner, "RETRY_PERIOD_S", 1.0)
     named = r"could not lock mesh_messages, .*: server process \d+ \('holder'\)"
     with psycopg.connect(legacy_url, application_name="holder") as holder:
         holder.execute("SELECT FROM mesh_messages LIMIT 1")
@@ -110,7 +110,7 @@ def test_upgrade_restores_objects_dropped_by_interrupted_downgrade(
     schema.upgrade(url)
     before = legacy.structure(url)
     schema.downgrade(revision, url)
-    monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.5)
+    monkeypatch.setattr(runner, "RETRY_PERIOD_S", 0.5)
     with psycopg.connect(url) as holder:
         holder.execute(f"SELECT FROM {table}".encode())
         with pytest.raises(StorageTimeoutError, match=table):
@@ -218,7 +218,7 @@ def test_index_migration_fails_on_old_transaction_and_waits_for_recent_one(
         url = legacy_url if superuser else acting_as(legacy_url, role)
         with psycopg.connect(legacy_url, application_name="nightly report") as holder, monkeypatch.context() as patient:
             patient.setattr(ops, "OLD_TRANSACTION_S", 1)
-            patient.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.5)
+            patient.setattr(runner, "RETRY_PERIOD_S", 0.5)
             holder.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
             holder.execute("SELECT FROM regions")
             time.sleep(1.1)
@@ -267,7 +267,7 @@ def test_slow_lock_holder_query_does_not_abort_upgrade(mesh_storage_url: str, mo
         other.execute("SELECT FROM mesh_state")
 
         def slowly(table: str) -> str:
-            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * lock_timeouts.LOCK_TIMEOUT_MS / 1000})")
+            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * runner.LOCK_TIMEOUT_MS / 1000})")
             found = holders(table)
             other.rollback()
             return found

@@ -24,7 +24,7 @@ from mesh_storage.errors import (
 from mesh_storage.models import table_names
 from mesh_storage.schema import distribution
 from mesh_storage.schema.distribution import COLUMNS, LOCAL
-from mesh_storage.schema.migrations import lock_timeouts, runner
+from mesh_storage.schema.migrations import runner
 from tests.schema.fake_citus import Citus, Session
 from tests.support.repository_calls import message
 from tests.support.schema_helpers import acting_as, execute, new_role, rows
@@ -324,10 +324,10 @@ def test_distribute_retries_after_lock_timeout(
     monkeypatch.setattr(distribution, "LOCK_TIMEOUT_S", 0.01)
     with psycopg.connect(mesh_storage_url) as holder:
         holder.execute("LOCK TABLE mesh_deliveries IN ACCESS SHARE MODE")
-        monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.0)
+        monkeypatch.setattr(runner, "RETRY_PERIOD_S", 0.0)
         with pytest.raises(StorageTimeoutError, match=r"ALTER TABLE .*mesh_deliveries.*run distribute again to resume"):
             schema.distribute(mesh_storage_url)
-        monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 300.0)
+        monkeypatch.setattr(runner, "RETRY_PERIOD_S", 300.0)
         with monkeypatch.context() as meanwhile, caplog.at_level(logging.INFO, "mesh_storage"):
             meanwhile.setattr(runner.time, "sleep", lambda _: holder.rollback())
             schema.distribute(mesh_storage_url)

@@ -14,7 +14,7 @@ from alembic import command
 
 from mesh_storage import MeshStorage, StorageTimeoutError, schema
 from mesh_storage.models import Base
-from mesh_storage.schema.migrations import library_env, lock_timeouts, runner
+from mesh_storage.schema.migrations import library_env, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.processes import ROOT
 from tests.support.schema_helpers import config, execute, rows, run_alembic, server
@@ -82,7 +82,7 @@ def test_current_answers_during_a_migration(blocked_config, caplog, monkeypatch,
     "run", [lambda config: command.upgrade(config, "head"), lambda config: command.current(config, check_heads=True)]
 )
 def test_other_commands_say_why_they_wait(blocked_config, monkeypatch, caplog, run):
-    monkeypatch.setattr(lock_timeouts, "MIGRATION_LOCK_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(runner, "MIGRATION_LOCK_TIMEOUT_S", 0.5)
     with pytest.raises(StorageTimeoutError, match="another process has been migrating"):
         run(blocked_config)
     assert caplog.text.count("another process is migrating this database; waiting") == 1

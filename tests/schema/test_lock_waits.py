@@ -14,7 +14,7 @@ import pytest
 from alembic import command
 
 from mesh_storage import StorageTimeoutError
-from mesh_storage.schema.migrations import app_retries, lock_timeouts, runner
+from mesh_storage.schema.migrations import app_retries, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.processes import ROOT, eventually
 from tests.support.schema_helpers import execute, rows
@@ -81,7 +81,7 @@ def test_migration_waiting_for_lock_lets_readers_through_and_retries(
 def test_migration_statement_in_autocommit_block_times_out_on_lock(
     mesh_storage_url: str, environment: Environment, monkeypatch: pytest.MonkeyPatch, statement: str, message: str
 ) -> None:
-    monkeypatch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0.1)
+    monkeypatch.setattr(runner, "RETRY_PERIOD_S", 0.1)
     environment.revise(in_autocommit_block(statement))
     with psycopg.connect(mesh_storage_url) as writer:
         writer.execute("INSERT INTO sites VALUES (1)")

@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from mesh_storage import StorageTimeoutError, schema
-from mesh_storage.schema.migrations import app_retries, lock_timeouts, runner
+from mesh_storage.schema.migrations import app_retries, runner
 from tests.schema.alembic_environment import Environment, engine_of
 from tests.support.schema_helpers import downgrade, execute, rows
 
@@ -123,7 +123,7 @@ def database(mesh_storage_databases):
 
 @pytest.fixture
 def url(database, monkeypatch):
-    monkeypatch.setattr(lock_timeouts, "LOCK_TIMEOUT_MS", 10)
+    monkeypatch.setattr(runner, "LOCK_TIMEOUT_MS", 10)
     monkeypatch.setattr(app_retries, "_COMMITTING_TIMEOUT_MS", 20)
     reset(database)
     return database
@@ -191,7 +191,7 @@ def test_lock_at_any_step_applies_nothing_twice(url, tmp_path, caplog, case, way
     lines, retried = REVISIONS[case]
     if way_in == "transaction":
         retried = "123" if case in ("no commit", "ignored error") else "1"
-        lines = [f"op.execute({lock_timeouts.build_set_lock_timeout()!r})", *lines]
+        lines = [f"op.execute({runner.build_set_lock_timeout()!r})", *lines]
     ours = Environment(tmp_path / "ours")
     plain = Environment(tmp_path / "plain")
     for environment in (ours, plain):
@@ -321,7 +321,7 @@ def test_warning_and_error_name_the_remedy_for_autovacuum(url, tmp_path, caplog,
     environment.revise(f"{first}; op.execute('ALTER TABLE probes ADD unit text')")
     with locked_until_retry(url, "LOCK probes IN SHARE UPDATE EXCLUSIVE MODE"):
         with monkeypatch.context() as patch:
-            patch.setattr(lock_timeouts, "RETRY_PERIOD_S", 0)
+            patch.setattr(runner, "RETRY_PERIOD_S", 0)
             with pytest.raises(StorageTimeoutError, match=advice):
                 environment.upgrade(url)
         environment.upgrade(url)

@@ -10,8 +10,8 @@ import openpyxl
 import pytest
 
 from mesh_storage import InvalidInputError, Node, topology
-from mesh_storage.topology import Counts, limits
-from mesh_storage.topology.limits import MAX_BYTES
+from mesh_storage.topology import Counts, records
+from mesh_storage.topology.records import MAX_BYTES
 from tests.support.helpers import at_once
 
 NODES = "name,ip_address\na,10.0.0.1\nb,10.0.0.2\n"
@@ -287,16 +287,16 @@ def test_label_joins_a_list(load_leniently, mesh_storage):
 
 def test_json_is_limited_by_its_values_and_columns(load):
     with pytest.raises(InvalidInputError, match="JSON values"):
-        load("[" + "[[0.1]]," * (limits.MAX_JSON_VALUES // 5))
+        load("[" + "[[0.1]]," * (records.MAX_JSON_VALUES // 5))
     with pytest.raises(InvalidInputError, match="different keys"):
-        load({"nodes": [dict.fromkeys(range(limits.MAX_JSON_COLUMNS + 1))]})
+        load({"nodes": [dict.fromkeys(range(records.MAX_JSON_COLUMNS + 1))]})
 
 
 def test_dense_export_fits_its_share_of_the_json_values(load, mesh_storage, monkeypatch):
     labels = dict.fromkeys("abcdefghijklmnopqrstuvwxyz0123456789", "")
     mesh_storage.nodes.add(Node(name="a", ip_address="a", description='",[{' * 10, labels=labels))
     text = topology.export_text(mesh_storage, format="json").text
-    monkeypatch.setattr(limits, "MAX_JSON_VALUES", 0)
+    monkeypatch.setattr(records, "MAX_JSON_VALUES", 0)
     assert load(text).nodes == Counts(0, 0, 1)
 
 

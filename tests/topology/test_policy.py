@@ -11,7 +11,7 @@ import pytest
 
 from mesh_storage import InvalidInputError, Node, topology
 from mesh_storage.topology import Counts
-from mesh_storage.topology.limits import MAX_BYTES
+from mesh_storage.topology.records import MAX_BYTES
 
 UNCHANGED = Counts(0, 0, 1)
 CHANGED = Counts(0, 1, 0)

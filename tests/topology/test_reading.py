@@ -11,7 +11,7 @@ import openpyxl
 import pytest
 
 from mesh_storage import ConfigurationError, InvalidInputError, topology
-from mesh_storage.topology.limits import MAX_BYTES
+from mesh_storage.topology.records import MAX_BYTES
 
 NODES = "name,ip_address,port,description\r\n007,10.0.0.1,8443,Zürich €\r\ngw-2,10.0.0.2,9000,\r\n"
 EXPECTED = [
@@ -220,7 +220,7 @@ def test_workbook_cell_limit_counts_all_sheets(tmp_path: Path, monkeypatch: pyte
 
 
 def test_error_counts_the_kinds_of_problems_that_it_omits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mesh_storage.topology.refusals._MAX_GROUPS", 1)
+    monkeypatch.setattr("mesh_storage.topology.files._MAX_GROUPS", 1)
     with pytest.raises(topology.InvalidFileError, match="and 2 more kinds of problems"):
         read(tmp_path, "source,target,bidirectional,cost,latency_ms\na,b,maybe,1,1\na,c,true,x,1\na,d,true,1,x\n")
 

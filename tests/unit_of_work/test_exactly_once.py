@@ -11,7 +11,7 @@ from sqlalchemy.exc import OperationalError, ResourceClosedError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from mesh_storage import MeshStorage, MeshStorageError, Node, UnavailableError, backup, schema
-from mesh_storage._postgres.transaction import commit_token
+from mesh_storage._postgres.transaction import states
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models.base import new_id
 from tests.support import both_apis
@@ -269,7 +269,7 @@ def test_work_that_catches_an_unknown_commit_is_not_retried(storage, relay, paym
         uow.rollback()
         raise UnavailableError
 
-    monkeypatch.setattr(commit_token, "RETENTION_S", -3600)
+    monkeypatch.setattr(states, "RETENTION_S", -3600)
     relay.faults.append("commit")
     with pytest.raises(UnavailableError):
         storage.run(work)
@@ -459,7 +459,7 @@ def test_run_reports_unknown_after_a_restore(mesh_storage_url, tmp_path, payment
 @pytest.mark.parametrize("loss", ["pruning", "truncation", "downgrade", "repair"])
 def test_run_reports_unknown_if_its_token_may_be_gone(mesh_storage_url, tmp_path, raw, payments, monkeypatch, loss):
     if loss == "pruning":  # The server's clock has jumped ahead.
-        monkeypatch.setattr(commit_token, "RETENTION_S", -3600)
+        monkeypatch.setattr(states, "RETENTION_S", -3600)
     with relayed(mesh_storage_url, tmp_path, CommitRelay) as relay, MeshStorage.open(relay.url) as storage:
         relay.faults.append("reply")
         relay.meanwhile = {
@@ -473,11 +473,11 @@ def test_run_reports_unknown_if_its_token_may_be_gone(mesh_storage_url, tmp_path
 
 
 def test_token_outlasts_the_retries_by_the_clock_of_the_database(mesh_storage_url, value, monkeypatch):
-    monkeypatch.setattr("time.time", lambda real=commit_token.time.time: real() - 86_400)
+    monkeypatch.setattr("time.time", lambda real=states.time.time: real() - 86_400)
     with MeshStorage.open(mesh_storage_url) as storage:
         storage.run(pay, within=7200)
     kept = value("SELECT extract(epoch FROM max(expires_at) - now()) FROM mesh_commits")
-    assert 7200 < kept <= 7200 + commit_token.RETENTION_S + 1
+    assert 7200 < kept <= 7200 + states.RETENTION_S + 1
 
 
 def test_late_commit_fails_after_a_repair(storage, relay, mesh_storage_url, payments):
@@ -495,7 +495,7 @@ def test_many_attempts_keep_a_token_for_little_more_than_an_hour(storage, value)
 
 
 def test_commit_fails_if_it_arrives_after_its_refusal_was_pruned(storage, relay, value, payments, monkeypatch):
-    monkeypatch.setattr(commit_token, "RETENTION_S", -9.0)  # Five attempts count as 10 s.
+    monkeypatch.setattr(states, "RETENTION_S", -9.0)  # Five attempts count as 10 s.
     relay.faults.append("late")
     paid = storage.run(pay)
     assert eventually(lambda: [value("SELECT mesh_prune_commits(1000)"), value(f"{TOKENS} AND NOT stored")][1] == 0)

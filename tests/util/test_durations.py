@@ -12,7 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import ConfigurationError, InvalidInputError, MeshStorage, Message, Settings
-from mesh_storage._util.durations import DAY_S, check_duration, check_seconds
+from mesh_storage._util.arguments import DAY_S, check_duration, check_seconds
 from tests.support.helpers import message, refused
 
 

@@ -17,8 +17,8 @@ from mesh_storage._adapters.sqlalchemy import forget_polymorphic_options, list_e
 from mesh_storage._mapping.column_codecs import internal
 from mesh_storage._mapping.criteria_cache import Expressions, cached
 from mesh_storage._mapping.eager_loading import find_relationship
-from mesh_storage._mapping.keyset import KeysetPosition, Listing
 from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._mapping.pagination import KeysetPosition, Listing
 from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_members
 
 _State = orm.InstanceState[Any]

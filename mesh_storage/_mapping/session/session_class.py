@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from mesh_storage._adapters.sqlalchemy import SESSION_EVENT_NAMES
-from mesh_storage._mapping.listeners import ALL_CALLS, WRITES, FallbackReasons, only_delegates
+from mesh_storage._mapping.allowlist import ALL_CALLS, WRITES, FallbackReasons, only_delegates
 from mesh_storage.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.

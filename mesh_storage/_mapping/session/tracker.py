@@ -22,7 +22,7 @@ from mesh_storage._mapping.column_codecs import stored_type
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.mutation_tracking import differs, fingerprint, is_mutable_type, record_fingerprints
 from mesh_storage._mapping.related_objects import list_loadable, list_related
-from mesh_storage._mapping.session.bulk_refresh import list_current_columns, note_refresh, reload_columns
+from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement

@@ -23,14 +23,13 @@ from sqlalchemy.orm.collections import collection_adapter
 from sqlalchemy.orm.exc import StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import attach_alone, events_of, originals_of, parents_of
-from mesh_storage._adapters.sqlalchemy.object_state import is_query, set_changes
-from mesh_storage._adapters.sqlalchemy.relationship_changes import RelationshipChange, State
+from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, State, is_query, set_changes
 from mesh_storage._mapping import mutation_tracking
+from mesh_storage._mapping.allowlist import has_insert_listener
 from mesh_storage._mapping.column_codecs import is_sql
-from mesh_storage._mapping.listeners import has_insert_listener
 from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.related_objects import find_links, list_related
-from mesh_storage._mapping.session.bulk_refresh import reload_columns
+from mesh_storage._mapping.session.reloading import reload_columns
 from mesh_storage._mapping.snapshots import Scopes
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres import jsonb

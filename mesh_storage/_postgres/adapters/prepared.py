@@ -14,7 +14,7 @@ from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
 
 from mesh_storage._postgres import timestamps
-from mesh_storage._postgres.index_plans import Wrapping
+from mesh_storage._postgres.query_plans import Wrapping
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._util import clock
 

@@ -1,16 +1,33 @@
-"""psycopg's undocumented APIs. Its generators and wait functions are re-exported, because a wrapper costs a call."""
+"""The undocumented parts of psycopg with which a connection sends, waits and reads.
 
+Its generators and wait functions are re-exported, because a wrapper costs a call. The cursors override the private
+methods that begin transactions and drop prepared statements.
+"""
+
+from __future__ import annotations
+
+import logging
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
+from psycopg import BaseConnection
 from psycopg.abc import PQGen
 from psycopg.errors import error_from_result
 from psycopg.generators import execute
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.waiting import READY_R, READY_W, WAIT_R, WAIT_W, Ready, Wait, wait, wait_async, wait_poll
+
+from mesh_storage._postgres.statement import Row, log_statement, sql_logger
+
+T = TypeVar("T")
 
 __all__ = ["READY_R", "READY_W", "WAIT_R", "WAIT_W", "PQGen", "Ready", "Wait"]
 __all__ += ["error_from_result", "execute", "wait", "wait_async", "wait_poll"]
+__all__ += ["HookedConnection", "observing_requests", "reading_buffered_data"]
+
+_IDLE = TransactionStatus.IDLE.value
+_ERROR = ExecStatus.FATAL_ERROR.value
 
 
 @contextmanager
@@ -27,3 +44,69 @@ def observing_requests(connection: Any, observe: Callable[[], None]) -> Generato
         yield
     finally:
         del connection.wait
+
+
+class HookedConnection(BaseConnection[Row]):
+    """A sync or async connection whose cursors begin transactions as repositories do."""
+
+    begin: bytes | None = None
+    """The SQL that a cursor sends to begin a transaction. If empty, nothing is sent. If None, psycopg sends its own
+    BEGIN."""
+    is_reset = False
+    """Whether the server session has been reset since a cursor last used it."""
+
+    @property
+    def owes_begin(self) -> bool:
+        """Whether a cursor has to send `begin` before its next statement."""
+        return bool(self.begin) and self.pgconn.transaction_status == _IDLE and not self.autocommit
+
+    def forget_prepared(self) -> None:
+        """A hook that is called when the connection's prepared statements have been deallocated or are outdated.
+
+        The base class does nothing, because psycopg manages the statements that its cursors prepare.
+        """
+
+    def _send_command(self, sql: bytes) -> None:
+        if sql_logger.isEnabledFor(logging.DEBUG):
+            log_statement(sql)
+        self.pgconn.send_query(sql)
+
+    def _execute(self, sql: bytes) -> PQGen[None]:
+        self._send_command(sql)
+        for result in (yield from execute(self.pgconn)):
+            if result.status == _ERROR:
+                raise error_from_result(result)
+
+    def _start_query(self) -> PQGen[None]:
+        self.is_reset = False
+        if self.begin is None:
+            yield from super()._start_query()
+        elif self.owes_begin:
+            yield from self._execute(self.begin)
+
+    def _deallocate(self, name: bytes | None) -> PQGen[None]:
+        if name is None:  # DEALLOCATE ALL removes the library's prepared statements as well as psycopg's.
+            self.forget_prepared()
+        return super()._deallocate(name)
+
+
+def reading_buffered_data(gen: PQGen[T], is_readable: Callable[[], object]) -> PQGen[T]:
+    """Run a psycopg generator, and make it try one extra read before it waits on a socket that has no data.
+
+    libpq reads only as much of a TLS record as fits into its buffer. The TLS library buffers the remainder, and
+    buffered data does not make the socket readable. If the end of a response is in that buffer, waiting on the socket
+    would block until the timeout.
+
+    One extra read is enough, because a TLS record has at most 16 KiB and libpq provides at least 8 KiB of buffer space
+    for each read. A new TLS record may arrive between the socket check and the extra read. In that case, the check and
+    the read are repeated the next time the wait wakes up.
+    """
+    try:
+        state = next(gen)
+        while True:
+            if state == WAIT_R and not is_readable():
+                state = gen.send(READY_R)
+            state = gen.send((yield state) or Ready.NONE)
+    except StopIteration as end:
+        result: T = end.value
+        return result

@@ -1,4 +1,4 @@
-"""Emit SQLAlchemy's execution events for repository statements, which bypass SQLAlchemy's execution layer.
+"""Emit SQLAlchemy's execution and pool events for the library's statements and connections, which bypass it.
 
 Under asyncio, everything in this module runs in SQLAlchemy's greenlet, so that a listener can execute SQL.
 """
@@ -13,7 +13,8 @@ import sqlalchemy
 from psycopg.pq.abc import PGresult
 from sqlalchemy.engine import ExceptionContext, IteratorResult
 from sqlalchemy.engine.result import SimpleResultMetaData
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.pool import PoolProxiedConnection, PoolResetState
 
 from mesh_storage._adapters.sqlalchemy.listeners import Listener
 from mesh_storage._postgres.statement import Parameters, Row, Statement
@@ -23,6 +24,8 @@ Send = Callable[[Statement, Parameters], tuple[list[Row], PGresult | None]]
 """Executes a statement, and returns its rows and libpq's result. A streamed query has neither."""
 
 _OF_CONNECTION = ("before_execute", "before_cursor_execute", "after_cursor_execute", "after_execute")
+
+_WAS_RESET = PoolResetState(transaction_was_reset=True, terminate_only=False, asyncio_safe=True)
 
 
 def execute_with_events(
@@ -68,7 +71,7 @@ def execute_with_events(
     return rows
 
 
-def emit_connect_error(engine: sqlalchemy.Engine, error: psycopg.Error) -> None:
+def _emit_connect_error(engine: sqlalchemy.Engine, error: psycopg.Error) -> None:
     _Failure(engine, error, None, None, None).emit()
 
 
@@ -212,3 +215,69 @@ class _Failure(ExceptionContext):
             self.chained_exception = listener(self) or self.chained_exception
         if self.chained_exception is not None:
             raise self.chained_exception from self.original_exception
+
+
+class PoolEntry(PoolProxiedConnection):
+    """The DBAPI connection that a SQLAlchemy `Connection` exposes as its `connection` attribute.
+
+    `Engine.connect` would emit `checkout` only once, in the thread that opens the connection. The library therefore
+    takes only the connection record from SQLAlchemy, and emits `checkout`, `reset` and `checkin` for each use. Under
+    asyncio, the constructor and methods must run in SQLAlchemy's greenlet.
+    """
+
+    def __init__(self, engine: Any) -> None:
+        """Open a connection, which emits `first_connect` and `connect`."""
+        self._events = engine.pool.dispatch
+        try:
+            self._connection_record = engine.pool._create_connection()
+        except psycopg.Error as error:
+            _emit_connect_error(engine, error)
+            raise
+        self.dbapi_connection = self._connection_record.dbapi_connection
+        self.driver_connection = self._connection_record.driver_connection
+
+    def emit_checkout(self) -> None:
+        self._events.checkout(self.dbapi_connection, self._connection_record, self)
+
+    def emit_reset(self) -> None:
+        self._events.reset(self.dbapi_connection, self._connection_record, _WAS_RESET)
+
+    def emit_checkin(self, *, is_usable: bool) -> None:
+        self._events.checkin(self.dbapi_connection if is_usable else None, self._connection_record)
+
+    # The interface of `PoolProxiedConnection`
+
+    @property
+    def info(self) -> dict[Any, Any]:
+        return self._connection_record.info  # type: ignore[no-any-return]
+
+    @property
+    def record_info(self) -> dict[Any, Any]:
+        return self._connection_record.record_info  # type: ignore[no-any-return]
+
+    @property
+    def is_valid(self) -> bool:
+        return self._connection_record.dbapi_connection is not None
+
+    @property
+    def is_detached(self) -> bool:
+        return False
+
+    def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
+        self._connection_record.invalidate(e, soft)
+
+    def detach(self) -> None:
+        raise InvalidRequestError("the connection of a unit of work cannot be detached; open one with storage.url")
+
+    def close(self, **_: object) -> None:
+        self._connection_record.close()
+
+    _close_special = close  # `Connection.close` calls this method instead if a transaction was open.
+
+    def __getattr__(self, key: str) -> Any:
+        return getattr(object.__getattribute__(self, "dbapi_connection"), key)
+
+
+def forbid_reconnection(connection: Any) -> None:
+    """Keep an invalidated `Connection` from reconnecting. Unlike `close`, this lets a Session roll it back."""
+    connection._Connection__can_reconnect = False

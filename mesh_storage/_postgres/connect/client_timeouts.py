@@ -1,4 +1,4 @@
-"""Client-side timeouts for pooled connections and server responses, and the errors they raise.
+"""Client-side timeouts and their errors, and the abort of a statement whose server does not respond.
 
 Server-side timeouts such as `lock_timeout` are set in conninfo.py. Migration timeouts are set in schema/migrations/.
 """
@@ -6,11 +6,20 @@ Server-side timeouts such as `lock_timeout` are set in conninfo.py. Migration ti
 from __future__ import annotations
 
 import re
+import socket
+import time
+from contextlib import suppress
+from functools import partial
+
+from psycopg import capabilities
+from psycopg.pq import PollingStatus
+from psycopg.pq.abc import PGcancelConn, PGconn
 
 from mesh_storage._postgres.connect import session_settings
+from mesh_storage._postgres.connect.multihost import in_thread
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import connection_refused
-from mesh_storage._util import clock
+from mesh_storage._util import clock, platforms
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
 
@@ -21,6 +30,8 @@ POLL_S = 0.1
 _RESPONSE_GRACE_S = 5.0
 _DURATION = re.compile(r"(\d+)(us|ms|s|min|h|d)?")
 _UNITS_S = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0}
+
+_CANCEL_TIMEOUT_MS = 5000
 
 
 def response_timeout(settings: Settings, server: Server) -> float | None:
@@ -81,3 +92,30 @@ def unreachable(
         message = f"the deadline passed before the server responded{earlier}"
         return StorageTimeoutError(message, sqlstate=sqlstate, retryable=True), cause
     return refused, cause
+
+
+def abort_in_background(pgconn: PGconn, *, disconnect: bool) -> None:
+    """Send a cancel request, and optionally shut the socket down after the grace period.
+
+    The threads use copies of the cancel key and the socket, because the owner may close the connection at any time.
+    """
+    cancel = partial(_cancel, pgconn.cancel_conn()) if capabilities.has_cancel_safe() else pgconn.get_cancel().cancel
+    if disconnect:
+        in_thread(partial(_shut_down_later, socket.socket(fileno=socket.dup(pgconn.socket))), "mesh_storage cancel")
+    in_thread(cancel, "mesh_storage cancel")
+
+
+def _cancel(request: PGcancelConn) -> None:
+    request.start()
+    events = {PollingStatus.READING.value: platforms.POLLIN, PollingStatus.WRITING.value: platforms.POLLOUT}
+    while event := events.get(request.poll()):
+        poll = platforms.create_poll()
+        poll.register(request.socket, event)
+        if not poll.poll(_CANCEL_TIMEOUT_MS):
+            return
+
+
+def _shut_down_later(duplicate: socket.socket) -> None:
+    with duplicate, suppress(OSError):
+        time.sleep(GRACE_S)
+        duplicate.shutdown(socket.SHUT_RDWR)

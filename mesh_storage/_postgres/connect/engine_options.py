@@ -1,4 +1,4 @@
-"""Engine options and connection deadlines shared by the sync and async APIs."""
+"""What the SQLAlchemy engines of both APIs share: options, connection deadlines, and a stand-in that cannot connect."""
 
 from __future__ import annotations
 
@@ -6,15 +6,21 @@ import math
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NoReturn
 
-from sqlalchemy import URL
+from sqlalchemy import URL, Engine
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.pool import NullPool
 
 from mesh_storage._postgres import jsonb
 from mesh_storage._util import clock
 
 _connect_deadline: ContextVar[float | None] = ContextVar("connect_deadline", default=None)
+
+_NO_CONNECTION = (
+    "greenlet_spawn has not been called, so uow.session has no connection here. Load attributes eagerly, and use "
+    "`await uow.session.connection()` instead of the result of get_bind()"
+)
 
 
 def engine_arguments(connect: Mapping[str, Any]) -> dict[str, Any]:
@@ -55,3 +61,23 @@ def time_to_connect(parameters: Mapping[str, Any]) -> float | None:
         limits.append(max(0.0, deadline - clock.now()))
     seconds = min(limits)
     return None if seconds == math.inf else seconds
+
+
+class OfflineEngine:
+    """Describes an engine, and refuses every other use.
+
+    It is the result of `uow.session.get_bind()` under asyncio, where a call without `await` cannot get the connection.
+    Packages make that call to find the dialect. The pool's engine would let them write outside the transaction, and any
+    other real `Engine` would silently ignore their listeners and options, such as those that select a tenant.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        vars(self).update(dialect=engine.dialect, driver=engine.driver, name=engine.name, url=engine.url, engine=self)
+        vars(self)["sync_engine"] = self  # An `AsyncSession` requires this of its `bind`.
+
+    def __getattr__(self, name: str) -> NoReturn:
+        # `hasattr` must not hide the error if the caller, or SQLAlchemy's `listen`, looks for a method of an engine.
+        raise MissingGreenlet(_NO_CONNECTION) if hasattr(Engine, name) else AttributeError(f"{name}: {_NO_CONNECTION}")
+
+    def __setattr__(self, name: str, value: object) -> NoReturn:
+        raise MissingGreenlet(_NO_CONNECTION)

@@ -14,7 +14,7 @@ from mesh_storage._redaction import Secret
 from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import renew_after_fork
 from mesh_storage.errors import UnavailableError
-from mesh_storage.settings.password_provider import PasswordProvider, required_arguments
+from mesh_storage.settings import PasswordProvider, required_arguments
 
 SOURCE = "password_source"
 """The connection argument that holds a `PasswordSource`. It is not passed to libpq."""

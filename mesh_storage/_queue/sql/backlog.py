@@ -21,7 +21,7 @@ from mesh_storage._queue.sql.claim import (
 from mesh_storage._queue.sql.common import find_message, is_delivery, is_listed, statement
 from mesh_storage._queue.types import Backlog, Delivery, State
 from mesh_storage.errors import InvalidInputError
-from mesh_storage.models.delivery_tables import STATE_OF_LISTS
+from mesh_storage.models.tables import STATE_OF_LISTS
 
 _HAS_MESSAGE = f"AND {message_exists('d', is_single_server=True)}"
 """With `omits_orphans`, a listing leaves out the deliveries of deleted messages. Citus does not support that."""

@@ -11,14 +11,14 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, TableStatements
-from mesh_storage._postgres.index_access import as_filter
+from mesh_storage._postgres.query_plans import as_filter
 from mesh_storage._postgres.statement import Plan, Row, Statement
 from mesh_storage._queue.sql.common import find_message, find_messages, is_delivery, statement
 from mesh_storage._queue.types import Delivery, State
 from mesh_storage.models import Message
-from mesh_storage.models.delivery_tables import STATE_OF_LISTS
 from mesh_storage.models.inspection import columns_of
 from mesh_storage.models.runtime import CLAIMED_ROW
+from mesh_storage.models.tables import STATE_OF_LISTS
 
 HAS_EXPIRED = """(
     expires_at <= statement_timestamp() AND state <> 'dead'

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import Protocol
 
-from mesh_storage._postgres.index_access import as_filter, in_shard, seek, seek_next
+from mesh_storage._postgres.query_plans import as_filter, in_shard, seek, seek_next
 from mesh_storage._postgres.statement import Plan, Statement
-from mesh_storage.models.delivery_tables import HAS_LISTED_STATE, STATE_OF_LISTS
+from mesh_storage.models.tables import HAS_LISTED_STATE, STATE_OF_LISTS
 
 _TYPES = {
     **dict.fromkeys(("token", "next_token", "floor_seq"), "bigint"),

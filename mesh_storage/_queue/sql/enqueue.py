@@ -7,9 +7,8 @@ from functools import cache
 from hashlib import sha256
 
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
-from mesh_storage._postgres.index_access import as_filter, in_shard
-from mesh_storage._postgres.insert_template import InsertTemplate
-from mesh_storage._postgres.statement import Statement, StatementVariants
+from mesh_storage._postgres.query_plans import as_filter, in_shard
+from mesh_storage._postgres.statement import InsertTemplate, Statement, StatementVariants
 from mesh_storage._queue.sql.common import find_message, find_messages, statement
 from mesh_storage._queue.sql.store import CHECKS, GIVEN_MESSAGES, STORED, insert_messages
 from mesh_storage._queue.types import distinct_names

@@ -11,14 +11,13 @@ from functools import cache, lru_cache
 from typing import Literal
 
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
-from mesh_storage._postgres.index_access import as_filter
-from mesh_storage._postgres.insert_template import InsertTemplate
-from mesh_storage._postgres.statement import Row, Statement, StatementVariants
+from mesh_storage._postgres.query_plans import as_filter
+from mesh_storage._postgres.statement import InsertTemplate, Row, Statement, StatementVariants
 from mesh_storage._queue.sql.claim import HAS_EXPIRED
 from mesh_storage._queue.sql.common import ByReceivers, find_messages, is_listed, statement
 from mesh_storage._queue.sql.settle import join_leases, lease_rows, unnest_rows
 from mesh_storage._queue.types import Delivery, State, get_message_id
-from mesh_storage.models.delivery_tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
+from mesh_storage.models.tables import HAS_LISTED_MESSAGE, MESSAGE_OF_RESULTS, OUTCOMES
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""SQL statements that extend, requeue or dead-letter leased deliveries, and that unblock ordering groups.
+"""SQL statements that change leased deliveries: extend, requeue, dead-letter, count attempts, and unblock groups.
 
 Each bulk statement has two variants, because a distributed database accepts only one receiver per statement, while a
 single server can settle the deliveries of many receivers together. A *lane* is an ordering group: the deliveries that
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import cache
 
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
-from mesh_storage._postgres.index_access import as_filter
+from mesh_storage._postgres.query_plans import as_filter
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._queue.sql.common import ByReceivers, is_delivery, is_lane, statement
 from mesh_storage._queue.types import Delivery, get_message_id
@@ -21,7 +21,7 @@ _MIN_BACKOFF_S = 1
 _MAX_BACKOFF_S = 300
 """The initial and the maximum retry backoff, in seconds."""
 IS_HELD = as_filter(f"d.state = 'leased' AND d.available_at > {CLOCK_TIMESTAMP}")
-IS_LEASED = as_filter("d.state = 'leased'")
+_IS_LEASED = as_filter("d.state = 'leased'")
 # A delay never extends past the delivery's expiry time. Otherwise, an expired delivery would keep blocking the next
 # delivery with the same key. The new due time is computed in a SELECT, as Citus requires.
 _DELAY = f"""
@@ -29,6 +29,24 @@ _DELAY = f"""
     UPDATE mesh_deliveries AS d SET state = 'queued', available_at = least(d.expires_at, later.due_at)
 """
 _EXTEND = f"UPDATE mesh_deliveries AS d SET available_at = {CLOCK_TIMESTAMP} + :lease"
+
+LOCK_BATCH_LANES = statement(
+    f"""
+    SELECT locked.key FROM unnest(:key) AS keyed (key) CROSS JOIN LATERAL (
+        SELECT key FROM mesh_delivery_lanes AS lane WHERE {is_lane("keyed", many_receivers=False)} FOR UPDATE
+    ) AS locked
+    """
+)
+LOCK_LOCATED_BATCH = statement(
+    f"""
+    SELECT seq FROM mesh_deliveries
+    WHERE ctid = ANY(CAST(:tid AS tid[])) AND {as_filter("token = ANY(:token)")} FOR UPDATE
+    """,
+    tid="text[]",
+)
+"""Like `LOCK_BATCH`, but without an index. At 'serializable', reading an index page conflicts with each later insertion
+into
+that page, so a slow handler would fail for as long as other handlers keep unblocking ordering groups."""
 
 
 def ignore_expiry(settling: Statement) -> Statement:
@@ -38,7 +56,7 @@ def ignore_expiry(settling: Statement) -> Statement:
 
 @cache
 def _replace_is_held(settling: Statement) -> Statement:
-    return settling.replace(IS_HELD, IS_LEASED)
+    return settling.replace(IS_HELD, _IS_LEASED)
 
 
 def unnest_rows(alias: str, *names: str) -> str:
@@ -61,7 +79,7 @@ def join_leases(*more: str, many_receivers: bool) -> str:
     return f"{lease_rows(*more, many_receivers=many_receivers)} WHERE {is_of_lease(many_receivers=many_receivers)}"
 
 
-def build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
+def _build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_id") -> ByReceivers:
     """Build both variants of a statement from a SQL template.
 
     `{leases}` expands to the lease rows, including the `more` columns. `{held}` expands to the condition that the lease
@@ -77,8 +95,8 @@ def build_update(sql: str, *more: str, returning: str = "d.receiver, d.message_i
     return build
 
 
-nack = build_update(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
-NACK_EACH = build_update(
+nack = _build_update(f"{_DELAY} FROM later, {{leases}} WHERE {{held}}")
+NACK_EACH = _build_update(
     f"""
     UPDATE mesh_deliveries AS d
     SET state = 'queued', available_at = least(d.expires_at, {CLOCK_TIMESTAMP} + lease.delay)
@@ -87,7 +105,7 @@ NACK_EACH = build_update(
     "delay",
 )(many_receivers=True)
 """Requeues the deliveries of batched calls, each with its own delay. A Citus coordinator cannot route it."""
-retry = build_update(
+retry = _build_update(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.*, {CLOCK_TIMESTAMP} + lease.share * interval '1 second'
@@ -101,13 +119,13 @@ retry = build_update(
 )
 """Requeues deliveries with an exponential backoff based on their attempt count. The backoff is multiplied by the jitter
 factor `share`."""
-put_back = build_update(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
+put_back = _build_update(f"{_DELAY}, attempts = lease.attempts FROM later, {{leases}} WHERE {{held}}", "attempts")
 """Requeues deliveries and restores their previous attempt counts."""
-extend = build_update(
+extend = _build_update(
     f"{_EXTEND} FROM {{leases}} WHERE {{held}}",
     returning="d.receiver, d.message_id, d.token, d.attempts, d.available_at, d.key",
 )
-extend_unlocked = build_update(
+extend_unlocked = _build_update(
     f"""
     WITH lease AS MATERIALIZED (
         SELECT lease.* FROM {{leases}}
@@ -118,7 +136,7 @@ extend_unlocked = build_update(
 )
 """Extends leases, skipping deliveries that are locked because they are being settled. No other consumer can claim a
 locked delivery. The lock is taken in a subquery because Citus fails to read the rows of a join with FOR UPDATE."""
-bury = build_update(
+bury = _build_update(
     f"""
     UPDATE mesh_deliveries AS d SET state = 'dead', reason = :reason, dead_at = {CLOCK_TIMESTAMP}
     FROM {{leases}} WHERE {{held}}
@@ -207,3 +225,30 @@ def claim_arrays(claims: Sequence[Row]) -> dict[str, object]:
 def heads(removed: Sequence[Row]) -> list[tuple[str, str, int]]:
     """Return (receiver, key, sequence number) for each removed delivery that was first in its ordering group."""
     return [(receiver, key, seq) for receiver, _, key, seq, *_ in removed if key is not None]
+
+
+count_attempts = _build_update(
+    "UPDATE mesh_deliveries AS d SET attempts = lease.attempts FROM {leases} WHERE {held}",
+    "attempts",
+    returning="d.message_id",
+)
+"""Stores the attempt counts of deliveries that were claimed without counting the attempt."""
+LOCK_BATCH = statement(
+    f"""
+    SELECT locked.seq FROM {lease_rows()} CROSS JOIN LATERAL (
+        SELECT d.seq FROM mesh_deliveries AS d WHERE {is_of_lease()} AND {_IS_LEASED} FOR UPDATE
+    ) AS locked
+    """
+)
+LOCATE_BATCH = statement(f"SELECT CAST(d.ctid AS text) FROM mesh_deliveries AS d, {join_leases(many_receivers=False)}")
+
+
+@cache
+def select_held(*, many_receivers: bool) -> Statement:
+    """Return the query for those of the given leases that are still held."""
+    return statement(
+        f"""
+        SELECT d.receiver, d.message_id, d.token
+        FROM mesh_deliveries AS d, {join_leases(many_receivers=many_receivers)} AND {IS_HELD}
+        """
+    )

@@ -12,14 +12,13 @@ from typing import Any
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.table_sql import values_of
-from mesh_storage._postgres.index_access import seek, seek_next
-from mesh_storage._postgres.insert_template import InsertTemplate
-from mesh_storage._postgres.statement import Plan, Row, Statement
+from mesh_storage._postgres.query_plans import seek, seek_next
+from mesh_storage._postgres.statement import InsertTemplate, Plan, Row, Statement
 from mesh_storage._queue.sql.claim import MESSAGE_COLUMNS, MESSAGES
 from mesh_storage._queue.sql.common import find_message, find_messages, statement
 from mesh_storage.errors import AlreadyExistsError, InvalidInputError
 from mesh_storage.models import Message
-from mesh_storage.models.column_types import NAME_LENGTH
+from mesh_storage.models.base import NAME_LENGTH
 
 _TABLE = MESSAGES.table
 _NAMES = "id, from_node, to_node, content, timestamp"

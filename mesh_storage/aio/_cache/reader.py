@@ -14,13 +14,13 @@ from pydantic_core import to_json
 from mesh_storage._cache.change_tracker import CHANGED_KEYS, CachedRead, ChangeTracker, SnapshotPosition, read_changes
 from mesh_storage._cache.encoding import LAYOUT, Encoding
 from mesh_storage._cache.redis_client import Address, connect_async, moved_to
-from mesh_storage._mapping.listeners import READS
+from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.row_loader import M
 from mesh_storage._postgres.transaction.options import READ_ONLY, TransactionOptions
-from mesh_storage._postgres.transaction.outage import LogThrottle
+from mesh_storage._postgres.transaction.retry import LogThrottle
 from mesh_storage._util import clock
+from mesh_storage._util.arguments import MAX_POLL_S, Duration, check_seconds
 from mesh_storage._util.clock import now
-from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
 from mesh_storage._util.fork_safety import Process, keep_for_parent
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask
 from mesh_storage.aio._postgres.pool import AsyncPool

@@ -13,8 +13,7 @@ from mesh_storage._kv.sql import key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._mapping.row_loader import M
-from mesh_storage._nodes.filters import check_mesh_id
-from mesh_storage._nodes.route_directions import RouteDirection, check_direction
+from mesh_storage._nodes.filters import RouteDirection, check_direction, check_mesh_id
 from mesh_storage.aio._cache.reader import AsyncReader
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories import (

@@ -12,9 +12,9 @@ from typing import Any, Self
 from mesh_storage._changes.mirror_view import Expiries, Mirrored, MirroredAggregate, Snapshot
 from mesh_storage._changes.spool import Spool
 from mesh_storage._changes.types import Watchable, name_of
-from mesh_storage._postgres.transaction.outage import track_watch
+from mesh_storage._postgres.transaction.retry import track_watch
 from mesh_storage._util import clock
-from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
+from mesh_storage._util.arguments import YEAR_S, Duration, check_seconds
 from mesh_storage.aio._changes.feed import Reading
 from mesh_storage.aio._changes.watch import AsyncWatch
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for_event

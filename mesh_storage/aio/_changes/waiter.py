@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from datetime import datetime
 
-from mesh_storage._kv.lease_timer import LeaseTerm
+from mesh_storage._kv.timing import LeaseTerm
 from mesh_storage._postgres.channels import Channels
 from mesh_storage._postgres.timestamps import MAX_TIME
 from mesh_storage._util import clock

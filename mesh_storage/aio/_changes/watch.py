@@ -8,13 +8,13 @@ from mesh_storage._changes.cursor import BEGINNING, Cursor, decode
 from mesh_storage._changes.spool import Spool
 from mesh_storage._changes.sql import LARGEST_WHOLE, ChangeQuery
 from mesh_storage._changes.types import Batch, Watchable, name_of
-from mesh_storage._kv.lease_timer import CampaignStoppedError, LeaseTerm, get_held_leases
+from mesh_storage._kv.timing import CampaignStoppedError, LeaseTerm, get_held_leases
 from mesh_storage._postgres.channels import choose_watch_channels
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import track_watch
-from mesh_storage._queue.consumer_options import Stop, check_stop
+from mesh_storage._postgres.transaction.retry import track_watch
+from mesh_storage._queue.handlers import Stop, check_stop
 from mesh_storage._util import clock
-from mesh_storage._util.durations import MAX_POLL_S, Duration, check_seconds
+from mesh_storage._util.arguments import MAX_POLL_S, Duration, check_seconds
 from mesh_storage.aio._changes.feed import AsyncFeed, AsyncFollower, Reading
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep, stop_listening, yield_to_leader
 from mesh_storage.aio._postgres.pool import AsyncPool, WaitersBusyError

@@ -16,7 +16,7 @@ from weakref import WeakMethod
 
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage._postgres.transaction.retry import is_unavailable_or_timed_out
 from mesh_storage._postgres.transaction.states import OPEN, TransactionState
 from mesh_storage._util.clock import now
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, join_owned, start, wait_at_most

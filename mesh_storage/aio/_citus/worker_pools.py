@@ -1,4 +1,7 @@
-"""The connections of `citus_direct`: a small pool for each reachable Citus worker, and the batches sent on them."""
+"""The connections to each Citus worker: the pools of `citus_direct`, and the limit on what direct calls may use.
+
+The limit keeps a worker that hangs from filling the coordinator's pool.
+"""
 
 from __future__ import annotations
 
@@ -7,29 +10,29 @@ import math
 import threading
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from mesh_storage._batching import BatchStatement, Operation
 from mesh_storage._citus.direct_layout import CLUSTER, IDENTITY, SHARD_TABLES, WORKERS, DirectLayout, WorkerAddress
 from mesh_storage._citus.shard_map import Shard
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
-from mesh_storage._postgres import index_plans
+from mesh_storage._postgres import query_plans
 from mesh_storage._postgres.connect.conninfo import worker_arguments
 from mesh_storage._postgres.connect.session_settings import as_options
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import LOCK_NOT_AVAILABLE
 from mesh_storage._postgres.statement import Row, Step
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage._postgres.transaction.retry import is_unavailable_or_timed_out
 from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import keep_for_parent, renew_after_fork
 from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._concurrency.primitives import join_all, join_owned, start, wait_at_most
+from mesh_storage.aio._postgres.connection_limit import AsyncFairSemaphore
 from mesh_storage.aio._postgres.pool import AsyncPool
-from mesh_storage.aio._postgres.semaphore import AsyncFairSemaphore
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError
+from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
 
 logger = logging.getLogger("mesh_storage")
@@ -48,9 +51,11 @@ _PARAMETERS = {
     # Each shard has its own statements, so they are planned only once, and as if the shard were large.
     "plan_cache_mode": "force_generic_plan",
     "enable_bitmapscan": "off",
-    **dict.fromkeys(index_plans.DISABLED, "off"),
+    **dict.fromkeys(query_plans.DISABLED, "off"),
     "citus.enable_manual_changes_to_shards": "on",
 }
+
+NO_FREE_SLOT = "the call was not sent, because its Citus worker is busy or not responding; check health() and pool_size"
 
 
 class AsyncWorkerLink:
@@ -295,3 +300,39 @@ class AsyncShardBatch:
         if follow_ups and any(await transaction.fetch_together(follow_ups)):
             raise _OvertakenError
         return found
+
+
+def count_slots(pool_size: int) -> int:
+    """Return how many batches, and how many other direct calls, may run for one worker at a time."""
+    return max(1, pool_size // 3)
+
+
+class AsyncWorkerRoute(NamedTuple):
+    """How batches reach one worker."""
+
+    worker: int
+    slots: AsyncFairSemaphore
+    """The connections that all batches for this worker may use."""
+    direct: AsyncWorkerPools | None
+    """The direct connections, or None if the batches always pass through the coordinator."""
+
+
+class AsyncWorkerSlots:
+    """A third of a pool's connections for each worker."""
+
+    def __init__(self, pool: AsyncPool) -> None:
+        self._pool = pool
+        self.after_fork()
+        renew_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Start with all slots free."""
+        self._semaphores: dict[int, AsyncFairSemaphore] = {}
+
+    def get(self, worker: int) -> AsyncFairSemaphore:
+        return self._semaphores.setdefault(worker, AsyncFairSemaphore(count_slots(self._pool.size)))
+
+    def hold(self, worker: int, timeout: float | None) -> AbstractAsyncContextManager[None]:
+        limit = min(self._pool.timeout, timeout or math.inf)
+        error_class = StorageTimeoutError if limit == timeout else UnavailableError
+        return self.get(worker).hold(limit, lambda: error_class(NO_FREE_SLOT, retryable=True))

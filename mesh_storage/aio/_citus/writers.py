@@ -1,20 +1,27 @@
-"""The interface through which repositories write messages and node states, and its form for a single server."""
+"""Write messages and node states to a single server, or through a Citus coordinator to the workers of their rows."""
 
 from __future__ import annotations
 
-from itertools import chain
+from collections.abc import Iterable
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import Any, Protocol, TypeVar
 
-from mesh_storage._citus.shard_map import IS_DISTRIBUTED
-from mesh_storage._nodes.heartbeat_sql import MERGE_MANY, NODE_STATES
-from mesh_storage._postgres.statement import Parameters, Row, Statement, Step
+from mesh_storage._citus.shard_map import IS_DISTRIBUTED, ShardMap
+from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
+from mesh_storage._nodes.sql import MERGE_MANY, MERGE_ROWS, NODE_STATES
+from mesh_storage._postgres.statement import InsertTemplate, Parameters, Row, Statement, Step
+from mesh_storage._queue.handlers import identify_lease
 from mesh_storage._queue.sql import ack, claim, delete, enqueue, outcomes, settle, store
+from mesh_storage._queue.sql import citus as citus_sql
 from mesh_storage._queue.sql.enqueue import NO_SUCH_KEY
-from mesh_storage._queue.types import Delivery
+from mesh_storage._queue.types import Delivery, get_message_id
+from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError
 
 T = TypeVar("T")
+
 Columns = dict[str, list[Any]]
 
 
@@ -82,7 +89,7 @@ class AsyncWriter(Protocol):
         ...
 
 
-def other_receivers_error() -> InvalidInputError:
+def _other_receivers_error() -> InvalidInputError:
     """Return the error for a message that would be stored in another shard than its delivery."""
     return InvalidInputError(
         "in a distributed database, a message can be sent to its to_node only: send one message to each receiver",
@@ -113,7 +120,7 @@ class AsyncServerWriter(AsyncWriter):
             rows = await self._transaction.fetch_all(statement, {**values, **options})
         except MeshStorageError as error:
             if to_others and error.sqlstate == enqueue.NO_SUCH_KEY:
-                raise other_receivers_error() from error
+                raise _other_receivers_error() from error
             raise
         return rows[0] if rows else None
 
@@ -158,3 +165,133 @@ class AsyncServerWriter(AsyncWriter):
     async def _count(self, statement: Statement, parameters: Parameters) -> int:
         ((count,),) = await self._transaction.fetch_all(statement, parameters)
         return int(count)
+
+
+class AsyncCitusWriter(AsyncWriter):
+    """The writer for a distributed database.
+
+    Within a statement, Citus visits the shards in the order of their ids. Rows are therefore sorted by shard and key,
+    so that all processes lock them in the same order, however the rows are divided into statements.
+    """
+
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._transaction = transaction
+
+    async def put_states(self, columns: Columns) -> list[Row]:
+        return await self._write_states(NODE_STATES.put_rows, columns)
+
+    async def merge_states(self, columns: Columns) -> list[Row]:
+        return await self._write_states(MERGE_ROWS, columns)
+
+    async def store_many(self, columns: Columns) -> int:
+        return len(await self._store(citus_sql.STORE, columns))
+
+    async def send(self, values: Parameters, options: Parameters) -> Row | None:
+        if options["receivers"] != [values["to_node"]]:
+            raise _other_receivers_error()
+        self._transaction.require_transaction()
+        stored = await self._insert(citus_sql.STORE_AS_QUEUED, [tuple(values.values())])
+        return await self._queue_one(stored[0], options) if stored else None
+
+    async def send_stored(self, values: Parameters, options: Parameters) -> Row | None:
+        self._transaction.require_transaction()
+        stored = await self._mark_queued(values["to_node"], [values["id"]])
+        return await self._queue_one(stored[0], options) if stored else None
+
+    async def send_many(self, columns: Columns, positions: dict[str, int], options: Parameters) -> int:
+        self._transaction.require_transaction()
+        stored = await self._store(citus_sql.STORE_AS_QUEUED, columns)
+        return await self._queue_in_order(stored, positions, options)
+
+    async def send_many_stored(self, keys: list[Row], positions: dict[str, int], options: Parameters) -> int:
+        self._transaction.require_transaction()
+        stored: list[Row] = []
+        for receiver, group in groupby(sorted(keys), itemgetter(0)):
+            stored += await self._mark_queued(receiver, [message_id for _, message_id in group])
+        return await self._queue_in_order(stored, positions, options)
+
+    async def fetch_digests(self, columns: Columns) -> list[Row]:
+        keys = {"id": columns["id"], "to_node": sorted(set(columns["to_node"]))}
+        return await self._transaction.fetch_all(citus_sql.SELECT_DIGESTS, keys)
+
+    async def fetch_messages(self, ids: list[str], receivers: set[str]) -> list[Row]:
+        return await self._transaction.fetch_all(citus_sql.MESSAGES_OF, {"id": ids, "to_node": [*receivers]})
+
+    async def has_unique_ids(self) -> bool:
+        return False
+
+    async def acknowledge_with_result(self, delivery: Delivery, result: bytes) -> list[Row]:
+        self._transaction.require_transaction()
+        if not await self._transaction.execute(ack.ACK_ONE, settle.lease(delivery)):
+            return []
+        await self.record_results([delivery], result)
+        return [(delivery.receiver, get_message_id(delivery))]
+
+    async def record_results(self, deliveries: list[Delivery], result: bytes) -> None:
+        await self._insert(citus_sql.RECORD, [(*identify_lease(delivery), "done", result) for delivery in deliveries])
+
+    async def plan_withdrawal(self, message_id: str) -> list[Step]:
+        parameters = {"message_id": message_id}
+        receivers = sorted(await self._transaction.fetch_all(delete.WITHDRAWN_RECEIVERS, parameters))
+        return [(delete.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver}) for (receiver,) in receivers]
+
+    def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:
+        return by_receiver
+
+    def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+        return False, receivers[0]
+
+    async def _write_states(self, insert: InsertTemplate, columns: Columns) -> list[Row]:
+        find = (await self._load_shards()).nodes.find
+        rows = zip(columns["key"], columns["value"], strict=True)
+        return await self._insert(insert, _sort_by([(find(key).id, key) for key in columns["key"]], rows))
+
+    async def _store(self, insert: InsertTemplate, columns: Columns) -> list[Row]:
+        find = (await self._load_shards()).receivers.find
+        keys = [(find(name).id, key) for name, key in zip(columns["to_node"], columns["id"], strict=True)]
+        return await self._insert(insert, _sort_by(keys, zip(*columns.values(), strict=True)))
+
+    async def _mark_queued(self, receiver: str, ids: list[str]) -> list[Row]:
+        return await self._transaction.fetch_all(citus_sql.MARK_QUEUED, {"to_node": receiver, "id": ids})
+
+    async def _queue_one(self, stored: Row, options: Parameters) -> Row:
+        _, timestamp, created_at, receiver = stored
+        key = options.get("key")
+        is_first = True
+        if key is not None:
+            # The coordinator numbers a delivery before it sends the INSERT, so the lock needs an earlier statement.
+            ((_, _, is_first),) = await self._insert(enqueue.LOCK_LANES, [(receiver, key)])
+        ((stored_key,),) = await self._queue([stored], options, is_first=is_first)
+        return timestamp, created_at, key not in (None, stored_key)
+
+    async def _queue_in_order(self, stored: list[Row], positions: dict[str, int], options: Parameters) -> int:
+        keys = [(positions[message_id],) for message_id, *_ in stored]
+        return len(await self._queue(_sort_by(keys, stored), options))
+
+    async def _queue(self, stored: list[Row], options: Parameters, *, is_first: bool = True) -> list[Row]:
+        """Insert deliveries in the given order. The locks on their messages already exclude other senders."""
+        common = (options.get("key"), is_first, options["delay"], options["expires"])
+        rows = [(message_id, receiver, *common) for message_id, _, _, receiver in stored]
+        if rows and (await self._load_shards()).has_numbers:  # After a failover, this advances the sequence.
+            await self._transaction.execute(DELIVERY_NUMBERS, {"count": 0})
+        queued = await self._insert(citus_sql.QUEUE, rows)
+        self._transaction.pool.delivery_numbers.discard()
+        return queued
+
+    async def _insert(self, insert: InsertTemplate, rows: list[Row]) -> list[Row]:
+        chunks = list(insert.bind(rows))
+        if len(chunks) > 1:
+            self._transaction.require_transaction()
+        returned: list[Row] = []
+        for statement, parameters in chunks:
+            returned += await self._transaction.fetch_all(statement, parameters)
+        return returned
+
+    async def _load_shards(self) -> ShardMap:
+        shards = await load_shard_map(self._transaction)
+        assert shards is not None, "the database is distributed"
+        return shards
+
+
+def _sort_by(keys: Iterable[Row], rows: Iterable[Row]) -> list[Row]:
+    return [row for _, row in sorted(zip(keys, rows, strict=True), key=itemgetter(0))]

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from concurrent import futures
 from typing import ParamSpec, TypeVar
 
-from mesh_storage._util.callbacks import check_arguments, check_function, is_function
+from mesh_storage._util.arguments import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
 
 P = ParamSpec("P")

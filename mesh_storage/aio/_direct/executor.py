@@ -3,37 +3,73 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple, TypeVar
 
 from mesh_storage._call_modes import CallMode
+from mesh_storage._citus.shard_map import ShardMap
+from mesh_storage._postgres.blocking.engine import connect_for_notifications
 from mesh_storage._postgres.connect.client_timeouts import check_open
-from mesh_storage._postgres.replication.routing import ReplicaRequirements
+from mesh_storage._postgres.notifier import Notifier
+from mesh_storage._postgres.replication import ReplicaRequirements
 from mesh_storage._postgres.transaction.error_mapping import with_outcome
 from mesh_storage._postgres.transaction.options import Durability, TransactionOptions
 from mesh_storage._postgres.transaction.retry import Retry
+from mesh_storage._queue.types import Delivery, decode_receipt
+from mesh_storage._util.arguments import YEAR_S, Duration, check_seconds
+from mesh_storage._util.callers import OPEN_UNIT
 from mesh_storage._util.clock import now
-from mesh_storage._util.durations import YEAR_S, Duration, check_seconds
-from mesh_storage._util.open_unit import OPEN_UNIT
 from mesh_storage.aio._citus.shards import load_shard_map
+from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools, AsyncWorkerSlots, count_slots
 from mesh_storage.aio._direct.batcher import AsyncBatcher
-from mesh_storage.aio._direct.call import AsyncCall, MethodCall
-from mesh_storage.aio._direct.call_routing import SHARDED_REPOSITORIES, find_worker
-from mesh_storage.aio._direct.shared import AsyncSharedState
+from mesh_storage.aio._direct.call import AsyncCall, AsyncInFlight, MethodCall
 from mesh_storage.aio._leases.lease import AsyncLease
 from mesh_storage.aio._postgres.checkout import NO_CONNECTION
-from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
+from mesh_storage.aio._postgres.connection_limit import AsyncFairSemaphore
+from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.replicas import AsyncReplicaReader, AsyncReplicas
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._queue.delivery_poller import AsyncDeliveryPoller
 from mesh_storage.aio._unit_of_work_context import AsyncUnitOfWorkContext
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError
+from mesh_storage.models import Message
+from mesh_storage.settings import Settings
 
 T = TypeVar("T")
+
 Work = Callable[[AsyncUnitOfWork], Awaitable[T]]
 
 _ATTEMPTS = 5
 _MAX_CALLS_FOR_RETRY = 10_000
+
+_SHARDED_REPOSITORIES = ("messages", "node_states")
+
+
+class AsyncSharedState:
+    """The connections, batches and long polls of all direct calls on one storage."""
+
+    def __init__(self, pool: AsyncPool, replicas: AsyncReplicas, settings: Settings) -> None:
+        self.pool = pool
+        self.replicas = replicas
+        self.in_flight = AsyncInFlight()
+        if settings.notify:
+            pool.notifier = Notifier(pool.get_open_server, connect_for_notifications)
+        per_worker = count_slots(pool.size) + 1  # The long polls share one more connection.
+        self.workers = AsyncWorkerPools(pool, settings, per_worker) if settings.citus_direct else None
+        self.batcher = AsyncBatcher(pool, self.in_flight, settings, self.workers) if settings.auto_batch else None
+        self.poller = AsyncDeliveryPoller(pool, self.in_flight, self.workers)
+        self.releases = AsyncFairSemaphore(2)
+        """Limits the connections that release the leases of cancelled claims."""
+        self.unreleased = deque[list[Delivery]]()
+        """The deliveries of those claims that are waiting for such a connection. A shared release empties the lists."""
+        self.worker_slots = AsyncWorkerSlots(pool)
+        """The slots of unbatched calls. Batches have their own, because these calls may wait for row locks."""
 
 
 class CallOptions(NamedTuple):
@@ -193,7 +229,7 @@ class AsyncCallExecutor:
             return await _attempt(context, work)
 
     async def _find_worker(self, call: object, timeout: float | None) -> int | None:
-        if not isinstance(call, (AsyncCall, MethodCall)) or call.repository.name not in SHARDED_REPOSITORIES:
+        if not isinstance(call, (AsyncCall, MethodCall)) or call.repository.name not in _SHARDED_REPOSITORIES:
             return None
         pool = self.shared.pool
         shard_map = pool.shard_map
@@ -248,3 +284,41 @@ async def _attempt(context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
                 raise
             raise failure from error
         return result
+
+
+def find_worker(
+    shard_map: ShardMap,
+    repository: str,
+    method: Callable[..., object],
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+) -> int | None:
+    """Return the worker of the receiver or node that a call names, or None if there is none or only one worker."""
+    arguments = {**dict(zip(_list_parameters(method), args, strict=False)), **kwargs}
+    if repository == "node_states":
+        placement = shard_map.nodes
+        name = arguments.get("node_id", arguments.get("key"))
+    else:
+        placement = shard_map.receivers
+        name = _find_receiver(arguments)
+    return placement.find(name).worker if isinstance(name, str) and len(placement.workers) > 1 else None
+
+
+@cache
+def _list_parameters(method: Callable[..., object]) -> list[str]:
+    return [*inspect.signature(method).parameters][1:2]
+
+
+def _find_receiver(arguments: Mapping[str, Any]) -> object:
+    subject: Any = arguments.get("message", arguments.get("deliveries"))
+    if subject.__class__ in (list, tuple) and subject:
+        subject = subject[0]
+    if isinstance(subject, Message):
+        return vars(subject).get("to_node")
+    if isinstance(subject, Delivery):
+        return subject.receiver
+    if isinstance(subject, str):
+        with suppress(InvalidInputError):  # The repository method rejects the receipt.
+            receiver, _, _ = decode_receipt(subject)
+            return receiver
+    return arguments.get("receiver", arguments.get("to_node"))

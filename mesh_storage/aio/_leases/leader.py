@@ -6,10 +6,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from mesh_storage._kv.lease_timer import CampaignStoppedError
-from mesh_storage._queue.consumer_options import Stop, check_stop
-from mesh_storage._util.callbacks import check_arguments, check_done
-from mesh_storage._util.durations import Duration
+from mesh_storage._kv.timing import CampaignStoppedError
+from mesh_storage._queue.handlers import Stop, check_stop
+from mesh_storage._util.arguments import Duration, check_arguments, check_done
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S
 from mesh_storage.aio._concurrency.callbacks import call_work, check_work
 from mesh_storage.aio._concurrency.primitives import run_cancellable

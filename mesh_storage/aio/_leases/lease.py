@@ -10,16 +10,15 @@ from contextlib import closing
 from typing import Self
 from weakref import WeakMethod, ref
 
-from mesh_storage._kv.lease_timer import CampaignStoppedError, LeaseTerm
+from mesh_storage._kv.timing import CampaignStoppedError, LeaseTerm
 from mesh_storage._mapping import validation
 from mesh_storage._postgres.channels import LEASES
 from mesh_storage._postgres.timestamps import MAX_TIME
 from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
-from mesh_storage._postgres.transaction.fence import Fence
-from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import is_unavailable_or_timed_out
+from mesh_storage._postgres.transaction.options import Fence, TransactionOptions
+from mesh_storage._postgres.transaction.retry import is_unavailable_or_timed_out
+from mesh_storage._util.arguments import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage._util.clock import now
-from mesh_storage._util.durations import CENTURY_S, YEAR_S, Duration, check_duration, check_seconds
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter, yield_to_leader
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, uninterrupted
 from mesh_storage.aio._postgres.pool import AsyncPool

@@ -8,8 +8,8 @@ from psycopg.errors import SerializationFailure
 from psycopg.sql import Literal
 
 from mesh_storage._postgres.statement import Parameters, Row, Statement
-from mesh_storage._queue.handler_call import HandlerCall
-from mesh_storage._queue.sql import batches
+from mesh_storage._queue.handlers import HandlerCall
+from mesh_storage._queue.sql import settle
 from mesh_storage._queue.sql.settle import ignore_expiry, leases
 from mesh_storage._queue.types import Delivery, by_receiver
 from mesh_storage.aio._postgres.deadline_connection import IDLE
@@ -99,17 +99,17 @@ class AsyncHandlerTransaction(_LockingTransaction):
         is_retry = self._call.retried is not None
         tids: list[str] = []
         if is_retry and not self.pool.is_distributed and not self._has_locked_table:
-            tids = [tid for group in groups for (tid,) in await self._run(batches.LOCATE_BATCH, leases(group))]
+            tids = [tid for group in groups for (tid,) in await self._run(settle.LOCATE_BATCH, leases(group))]
             await self.checkout.roll_back()
         for group in groups if is_retry else ():  # A send with the same ordering key would fail the acknowledgment.
             keys = sorted({delivery.key for delivery in group if delivery.key is not None})
-            await self._run(batches.LOCK_BATCH_LANES, {"receiver": group[0].receiver, "key": keys})
+            await self._run(settle.LOCK_BATCH_LANES, {"receiver": group[0].receiver, "key": keys})
         if tids:
             tokens = [delivery.token for delivery in self._call.deliveries]
-            if len(await self._run(batches.LOCK_LOCATED_BATCH, {"tid": tids, "token": tokens})) == len(tids):
+            if len(await self._run(settle.LOCK_LOCATED_BATCH, {"tid": tids, "token": tokens})) == len(tids):
                 return
         for group in groups:
-            await self._run(batches.LOCK_BATCH, leases(group))
+            await self._run(settle.LOCK_BATCH, leases(group))
 
     async def _run(self, statement: Statement, parameters: Parameters) -> list[Row]:
         return await self.connection.run(statement, parameters, await super()._set_up())

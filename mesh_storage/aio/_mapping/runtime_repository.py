@@ -16,8 +16,7 @@ from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import TableStatements
 from mesh_storage._postgres.statement import Row, Statement, StatementVariants
 from mesh_storage.aio._citus.shards import is_single_server
-from mesh_storage.aio._citus.writer import AsyncCitusWriter
-from mesh_storage.aio._citus.writers import AsyncServerWriter, AsyncWriter
+from mesh_storage.aio._citus.writers import AsyncCitusWriter, AsyncServerWriter, AsyncWriter
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import NotFoundError
 

@@ -19,14 +19,13 @@ from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTrack
 from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._citus.worker_calls import NumberReserve
 from mesh_storage._mapping.session.session_class import SessionFactory
+from mesh_storage._postgres.connect.engine_options import OfflineEngine
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
 from mesh_storage._postgres.notifier import Notifier
-from mesh_storage._postgres.observer_protocols import PoolObserver
-from mesh_storage._postgres.offline_engine import OfflineEngine
+from mesh_storage._postgres.observers import PoolObserver
 from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, classify_error, failed_before
-from mesh_storage._postgres.transaction.fence import Fence
-from mesh_storage._postgres.transaction.options import TransactionOptions, build_begin
+from mesh_storage._postgres.transaction.options import Fence, TransactionOptions, build_begin
 from mesh_storage._postgres.transaction.states import AUTOCOMMIT, PIPELINED, WITH_CHECKOUT, WITH_EVENTS, BeginMode
 from mesh_storage._util.clock import now
 from mesh_storage.aio._citus.worker_monitor import AsyncWorkerMonitor

@@ -14,8 +14,7 @@ from sqlalchemy.exc import DisconnectionError
 
 from mesh_storage._adapters.sqlalchemy import events_of, has_listeners
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners
-from mesh_storage._postgres.adapters.pool_entry import PoolEntry, forbid_reconnection
-from mesh_storage._postgres.adapters.sqlalchemy_events import Send, execute_with_events
+from mesh_storage._postgres.adapters.sqlalchemy_events import PoolEntry, Send, execute_with_events, forbid_reconnection
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.aio._postgres.deadline_connection import IDLE, AsyncDeadlineConnection
 

@@ -11,18 +11,21 @@ from contextlib import suppress
 from functools import partial
 
 from mesh_storage._postgres.connect.target import Server, replica_settings
-from mesh_storage._postgres.replication.routing import (
+from mesh_storage._postgres.replication import (
     FRESH_S,
+    REPLAYED,
     PrimaryPositions,
     Reason,
     ReplicaBackoff,
     ReplicaRequirements,
+    ServerState,
+    WalPosition,
+    after_replay,
     is_of_replica,
 )
-from mesh_storage._postgres.replication.wal import REPLAYED, ServerState, WalPosition, after_replay
-from mesh_storage._postgres.transaction.commit_token import CommitToken
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import LogThrottle
+from mesh_storage._postgres.transaction.retry import LogThrottle
+from mesh_storage._postgres.transaction.states import CommitToken
 from mesh_storage._util.clock import now
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction

@@ -149,5 +149,5 @@ class AsyncSocketWaiter:
             self._give_up("the server did not respond in time")
         else:
             self._set_timer(loop)
-            # psycopg's own wait functions also wake up periodically. See _postgres/adapters/tls_buffer.py.
+            # psycopg's own wait functions also wake up periodically. See _postgres/adapters/psycopg_calls.py.
             self._resume(Ready.NONE)

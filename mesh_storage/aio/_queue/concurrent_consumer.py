@@ -11,7 +11,7 @@ from math import ceil
 from typing import Any
 
 from mesh_storage._mapping.pagination import MAX_ROWS
-from mesh_storage._queue.handler_call import HandlerCall
+from mesh_storage._queue.handlers import HandlerCall
 from mesh_storage.aio._concurrency.primitives import join_all, start, wait_for_event
 from mesh_storage.aio._queue.consumer import AsyncConsumer
 from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext

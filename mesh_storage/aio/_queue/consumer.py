@@ -14,19 +14,28 @@ from weakref import WeakMethod
 from mesh_storage._mapping.mutation_tracking import RetriedValues
 from mesh_storage._postgres.channels import choose_receiver_channels
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import (
+from mesh_storage._postgres.transaction.retry import (
+    Retry,
     is_transient,
     is_unavailable_or_timed_out,
     track_consumer,
     track_dependencies,
 )
-from mesh_storage._postgres.transaction.retry import Retry
-from mesh_storage._queue.consumer_options import ConsumeOptions, log_failed, log_lost, log_split, reason_of
-from mesh_storage._queue.handler_call import CURRENT_CALL, HandlerCall, identify_lease, make_batches
+from mesh_storage._queue.handlers import (
+    CURRENT_CALL,
+    ConsumeOptions,
+    HandlerCall,
+    identify_lease,
+    log_failed,
+    log_lost,
+    log_split,
+    make_batches,
+    reason_of,
+)
 from mesh_storage._queue.sql.claim import restore_messages
 from mesh_storage._queue.types import Delivery
 from mesh_storage._util import clock
-from mesh_storage._util.callbacks import check_done
+from mesh_storage._util.arguments import check_done
 from mesh_storage.aio._changes.waiter import STOP_CHECK_S, AsyncNotifications, AsyncWaiter, interruptible_sleep
 from mesh_storage.aio._concurrency.callbacks import call_handler
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully

@@ -8,11 +8,9 @@ from datetime import datetime, timedelta
 from mesh_storage._citus import worker_calls
 from mesh_storage._postgres.timestamps import MAX_TIME
 from mesh_storage._queue import scan_hints
-from mesh_storage._queue.consumer_options import ConsumeOptions
-from mesh_storage._queue.handler_call import HandlerCall, identify_lease, make_batches
+from mesh_storage._queue.handlers import ConsumeOptions, HandlerCall, identify_lease, make_batches
 from mesh_storage._queue.scan_hints import BEGINNING, DuePosition, queue_of
 from mesh_storage._queue.sql import ack as ack_sql
-from mesh_storage._queue.sql import batches as batches_sql
 from mesh_storage._queue.sql import claim as claim_sql
 from mesh_storage._queue.sql import settle as settle_sql
 from mesh_storage._queue.types import Delivery, by_receiver, get_message_id
@@ -62,7 +60,7 @@ class AsyncConsumerQueue(AsyncDeliveryQueue):
         """Return the deliveries whose leases are no longer held."""
         lost: set[Delivery] = set()
         for group in await self._group_for_statement(deliveries):
-            held = set(await self._on_leases(batches_sql.select_held, group))
+            held = set(await self._on_leases(settle_sql.select_held, group))
             lost.update(delivery for delivery in group if identify_lease(delivery) not in held)
         return lost
 

@@ -3,7 +3,7 @@
 The query reads the deliveries that have become due since the previous query, and looks up each receiver once when its
 wait begins. Its cost therefore depends on neither the number of waiting calls nor the backlog of other receivers.
 
-If callers may see different rows, the query is only a hint (see `_queue/due_hint.py`). A call that the
+If callers may see different rows, the query is only a hint (see `_queue/due_polls.py`). A call that the
 hint cannot serve, or has woken unsuccessfully, is then woken within a budget.
 """
 
@@ -21,7 +21,7 @@ from operator import attrgetter
 from mesh_storage._citus.shard_map import Placement
 from mesh_storage._postgres.channels import choose_receiver_channels
 from mesh_storage._postgres.notifier import Notifier, Wake
-from mesh_storage._queue.due_hint import CallerScope, ChecksumIndex, PollBudget
+from mesh_storage._queue.due_polls import CallerScope, ChecksumIndex, PollBudget
 from mesh_storage._util import clock, gc_pacing
 from mesh_storage._util.fork_safety import renew_after_fork
 from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
@@ -32,7 +32,7 @@ from mesh_storage.aio._concurrency.primitives import (
     start_detached,
     wait_for_event,
 )
-from mesh_storage.aio._direct.in_flight import AsyncInFlight
+from mesh_storage.aio._direct.call import AsyncInFlight
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._queue.due_query import AsyncDueQuery
 

@@ -16,13 +16,12 @@ from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS, Page, Position
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage._queue import scan_hints
-from mesh_storage._queue.handler_call import CURRENT_CALL, identify_lease
+from mesh_storage._queue.handlers import CURRENT_CALL, identify_lease
 from mesh_storage._queue.scan_hints import BEGINNING, DuePosition, queue_of
 from mesh_storage._queue.sql import ack as ack_sql
 from mesh_storage._queue.sql import backlog as backlog_sql
-from mesh_storage._queue.sql import batches as batches_sql
 from mesh_storage._queue.sql import claim as claim_sql
-from mesh_storage._queue.sql import discard as discard_sql
+from mesh_storage._queue.sql import delete as delete_sql
 from mesh_storage._queue.sql import outcomes
 from mesh_storage._queue.sql import settle as settle_sql
 from mesh_storage._queue.sql.claim import Claimed, Counted
@@ -46,8 +45,8 @@ from mesh_storage._queue.types import (
     get_message_id,
 )
 from mesh_storage._util import clock
+from mesh_storage._util.arguments import Duration
 from mesh_storage._util.backoff import with_jitter
-from mesh_storage._util.durations import Duration
 from mesh_storage.aio._citus.shards import is_single_server, load_shard_map
 from mesh_storage.aio._citus.worker_monitor import AsyncWatchdog
 from mesh_storage.aio._citus.writers import T
@@ -473,16 +472,16 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         if gone and await self._may_hide_messages():
             scan_hints.low_water_marks(self._transaction.connection).has_met_hidden = True
         else:
-            removed = await self._discard(discard_sql.discard_orphaned, [*map(_identity, gone)])
+            removed = await self._discard(delete_sql.discard_orphaned, [*map(_identity, gone)])
         if len(removed) < len(gone):
             for has_lapsed, state, added in ((False, "queued", counted.queued), (True, "leased", counted.lapsed)):
                 if claims := [(*_identity(claim), claim.due_at) for claim in gone if claim.has_lapsed == has_lapsed]:
-                    await self._for_claims(discard_sql.release_orphaned, claims, state=state, counted=added)
+                    await self._for_claims(delete_sql.release_orphaned, claims, state=state, counted=added)
         return len(removed) + await self._discard_expired(expired)
 
     async def _may_hide_messages(self) -> bool:
         """Query whether a missing message may belong to another tenant. The role can differ in each transaction."""
-        return bool(await self._fetch_value(discard_sql.MAY_HIDE_MESSAGES))
+        return bool(await self._fetch_value(delete_sql.MAY_HIDE_MESSAGES))
 
     async def _sweep(self, receivers: list[str], met: list[Claimed]) -> int:
         """Delete the expired and orphaned deliveries of `receivers` in bulk.
@@ -494,9 +493,9 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
             many_receivers, receiver = await self._receiver_parameter(receivers)
             parameters = {"receiver": receiver, "limit": _SWEEP_LIMIT}
             orphaned = await self._transaction.fetch_all(
-                discard_sql.find_orphaned(many_receivers=many_receivers), parameters
+                delete_sql.find_orphaned(many_receivers=many_receivers), parameters
             )
-            await self._discard(discard_sql.discard_orphaned, orphaned)
+            await self._discard(delete_sql.discard_orphaned, orphaned)
         return await self._discard_expired(await self._find_expired(receivers))
 
     async def _find_expired(self, receivers: list[str]) -> list[Row]:
@@ -623,7 +622,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         claims = await self._for_claims(outcomes.lock_writable, claims)
         tenant_columns: list[str] = await self._fetch_value(outcomes.TENANT_COLUMNS) or []
         sources = await self._for_claims(outcomes.select_as_json, claims) if tenant_columns else []
-        removed = await self._discard(discard_sql.discard_expired, claims)
+        removed = await self._discard(delete_sql.discard_expired, claims)
         if not removed:
             return 0
         parameters = outcomes.of_removed(removed)
@@ -720,7 +719,7 @@ class AsyncDeliveryQueue(AsyncKeyedRepository[Message]):
         if call is None or call.is_counted:
             return
         if own := [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]:
-            await self._on_leases(batches_sql.count_attempts, own, attempts=[delivery.attempts for delivery in own])
+            await self._on_leases(settle_sql.count_attempts, own, attempts=[delivery.attempts for delivery in own])
 
     def _check_settled(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise if any lease was lost.

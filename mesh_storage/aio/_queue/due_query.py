@@ -16,9 +16,8 @@ from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.options import TransactionOptions
-from mesh_storage._postgres.transaction.outage import track_long_polls
-from mesh_storage._queue.due_cursor import MAX_NAMES, POLL, DueCursor
-from mesh_storage._queue.due_hint import HINT, SCOPE, ChecksumIndex
+from mesh_storage._postgres.transaction.retry import track_long_polls
+from mesh_storage._queue.due_polls import HINT, MAX_NAMES, POLL, SCOPE, ChecksumIndex, DueCursor
 from mesh_storage._queue.sql.claim import DUE_BY_RECEIVER
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import load_shard_map

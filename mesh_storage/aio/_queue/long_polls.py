@@ -12,14 +12,13 @@ from mesh_storage._call_modes import CallMode
 from mesh_storage._postgres.connect.client_timeouts import GRACE_S, check_open
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._queue.batching import bind_claim, check_claim
-from mesh_storage._queue.due_hint import PROBE, SCOPE, CallerScope
+from mesh_storage._queue.due_polls import PROBE, SCOPE, CallerScope
 from mesh_storage._queue.types import Delivery, check_receivers
 from mesh_storage._util.clock import now
 from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._concurrency.primitives import start, wait_at_most
 from mesh_storage.aio._direct.call import AsyncCall, Target, copy_error
-from mesh_storage.aio._direct.executor import AsyncCallExecutor
-from mesh_storage.aio._direct.shared import AsyncSharedState
+from mesh_storage.aio._direct.executor import AsyncCallExecutor, AsyncSharedState
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._queue.consumer_queue import AsyncConsumerQueue
 from mesh_storage.aio._queue.delivery_poller import AsyncWaitingClaim

@@ -1,16 +1,23 @@
-"""Delete expired rows and rows past their retention period. `aio/_maintenance.py` repeats these steps."""
+"""Delete runtime rows that are no longer needed: expired rows, rows past their retention, and those of deleted nodes.
+
+`aio/_maintenance.py` repeats the steps of maintenance.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import timedelta
+from typing import Any
 
 from mesh_storage import _maintenance as maintenance_sql
 from mesh_storage._maintenance import Maintained
-from mesh_storage._postgres.statement import Row
+from mesh_storage._nodes import sql as nodes_sql
+from mesh_storage._nodes.sql import CascadeLocks
+from mesh_storage._postgres.statement import IDENTITIES, Row
 from mesh_storage._queue.scan_hints import FIRST, MessagePosition, purge_progress
-from mesh_storage._queue.sql import discard as discard_sql
+from mesh_storage._queue.sql import delete as delete_sql
 from mesh_storage._queue.sql import outcomes
-from mesh_storage._queue.sql.purge import PURGE
+from mesh_storage._queue.sql.delete import PURGE
 from mesh_storage._raft import sql as raft_sql
 from mesh_storage.aio._queue.delivery_queue import AsyncDeliveryQueue
 from mesh_storage.aio.repositories.changes import fit_to_role
@@ -38,10 +45,10 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         """Delete orphaned dead letters after a (receiver, seq), and return where to continue, or None at the end."""
         receiver, seq = after
         parameters = {"receiver": receiver, "seq": seq, "limit": maintenance_sql.STEP}
-        rows = await self._transaction.fetch_all(await self._choose_variant(discard_sql.FIND_ABANDONED), parameters)
+        rows = await self._transaction.fetch_all(await self._choose_variant(delete_sql.FIND_ABANDONED), parameters)
         abandoned = [(name, message_id, token) for name, message_id, token, _, is_abandoned in rows if is_abandoned]
         if abandoned and not await self._may_hide_messages():
-            await self._discard(discard_sql.discard_orphaned, abandoned)
+            await self._discard(delete_sql.discard_orphaned, abandoned)
         if len(rows) < maintenance_sql.STEP:
             return None
         receiver, _, _, seq, _ = rows[-1]
@@ -110,3 +117,51 @@ class AsyncMaintenance(AsyncDeliveryQueue):
     async def may_miss_rows(self) -> bool:
         """Query whether row-level security can hide expired or old rows from the current role."""
         return bool(await self._fetch_value(maintenance_sql.MAY_HIDE_ROWS))
+
+
+class AsyncNodeCleanup(AsyncDeliveryQueue):
+    """The steps before and after a repository deletes nodes or meshes."""
+
+    async def lock(self, cascade: CascadeLocks, rows: Sequence[Sequence[Any]]) -> set[str]:
+        """Lock the rows with these keys and their cascade, and return the ids and names of the nodes among them."""
+        if not rows:
+            return set()
+        self._transaction.require_transaction()
+        ((may_lock, may_lock_routes),) = await self._transaction.fetch_all(cascade.privileges)
+        if not may_lock:
+            return set()
+        for statement in cascade.steps:
+            rows = rows and await self._transaction.fetch_all(statement, {"id": [key for key, *_ in rows]})
+        if rows and may_lock_routes:
+            await self._transaction.execute(nodes_sql.LOCK_ROUTES, {"id": [node_id for node_id, _ in rows]})
+        return {address for row in rows for address in row}
+
+    async def remove(self, keys: set[str]) -> None:
+        """Delete the states, routing entries and deliveries under those ids and names that no node has."""
+        if not keys:
+            return
+        unused = await self._find_unused(keys)
+        if shared := sorted(keys.difference(unused)):
+            # Another transaction may be removing the other nodes with these names. The later one must clean up.
+            await self._transaction.fetch_all(nodes_sql.LOCK_NAMES, {"name": shared})
+            if self._transaction.options.isolation == "repeatable read":
+                await self._transaction.fetch_all(nodes_sql.CHECK_NAMESAKES, {"name": shared})
+            unused = await self._find_unused(keys)
+        if not unused:
+            return
+        ((*may_remove_entries, may_cancel),) = await self._transaction.fetch_all(nodes_sql.MAY_REMOVE)
+        parameters = {"id": unused, IDENTITIES: [(key,) for key in unused]}
+        for variants, may_remove in zip(nodes_sql.DELETE_ENTRIES, may_remove_entries, strict=True):
+            if may_remove:
+                await self._transaction.execute(await self._choose_variant(variants), parameters)
+        if may_cancel:
+            await self._cancel_all(unused)
+
+    async def _cancel_all(self, receivers: list[str]) -> None:
+        await self._ack_current_deliveries(None, {*receivers})
+        for group in await self._combine([[name] for name in receivers]):
+            many_receivers, receiver = await self._receiver_parameter(group)
+            await self._cancel_by(delete_sql.cancel_all(many_receivers=many_receivers), {"receiver": receiver}, group)
+
+    async def _find_unused(self, keys: set[str]) -> list[str]:
+        return [key for (key,) in await self._transaction.fetch_all(nodes_sql.UNUSED_KEYS, {"id": sorted(keys)})]

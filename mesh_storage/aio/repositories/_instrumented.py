@@ -8,7 +8,7 @@ from contextlib import aclosing
 from functools import partial, update_wrapper
 from typing import Any
 
-from mesh_storage._postgres.observer_protocols import OperationObserver, UnitOfWorkObserver
+from mesh_storage._postgres.observers import OperationObserver, UnitOfWorkObserver
 
 STREAMS = frozenset({"stream", "stream_dead", "stream_results", "subscribe", "with_state"})
 """The repository methods that return iterators."""

@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from functools import partial
 
 from mesh_storage._call_modes import reads
-from mesh_storage._changes.app_tables import LOOK_UP, service_tables
 from mesh_storage._changes.cursor import CURSOR, Cursor, cursor_of, decode, find_earliest, omit_xmin
 from mesh_storage._changes.spool import Spool
 from mesh_storage._changes.sql import LARGEST_WHOLE, PART_SIZE, ChangeQuery, VisibleKeys, query_of, split_names
+from mesh_storage._changes.tables import LOOK_UP, service_tables
 from mesh_storage._changes.types import WATCHABLE, Batch, Watchable
 from mesh_storage._kv.sql import key_range
-from mesh_storage._kv.task_schedule import RESERVED_PREFIX
+from mesh_storage._kv.timing import RESERVED_PREFIX
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 

@@ -10,11 +10,11 @@ import sqlalchemy as sa
 from mesh_storage._call_modes import reads
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.criteria_cache import Query
-from mesh_storage._mapping.keyset import Listing
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._nodes.route_directions import ROUTES, RouteDirection, build_route_conditions, check_direction
+from mesh_storage._mapping.pagination import Listing
+from mesh_storage._nodes.filters import ROUTES, RouteDirection, build_route_conditions, check_direction
 from mesh_storage.aio.repositories.model import AsyncModelRepository
-from mesh_storage.models.type_variables import RouteT
+from mesh_storage.models.infrastructure import RouteT
 
 
 @cache

@@ -24,7 +24,7 @@ from mesh_storage.cli.data.editing import (
     node_named,
 )
 from mesh_storage.cli.output import Answer, Exit
-from mesh_storage.models.column_types import as_status
+from mesh_storage.models.base import as_status
 
 _COLUMNS: Columns = {
     "NAME": "name",

@@ -23,17 +23,20 @@ import psycopg
 import sqlalchemy
 import sqlalchemy.event
 from psycopg.pq import TransactionStatus
+from sqlalchemy.engine import ExceptionContext
 
 from mesh_storage._postgres.adapters.psycopg_calls import observing_requests
 from mesh_storage.errors import StorageTimeoutError
-from mesh_storage.schema.migrations import app_caught_timeouts, lock_timeouts, runner
+from mesh_storage.schema.migrations import runner
 
 logger = logging.getLogger("mesh_storage")
+
+_SETS_TIMEOUT = re.compile(r"((^|;|--.*\n)\s*SET\s+(LOCAL\s+|SESSION\s+)?|set_config\(')lock_timeout", re.IGNORECASE)
 
 # Autovacuum yields only after `deadlock_timeout`, 1 s by default. Waiting for this lock blocks no reader or writer.
 AUTOVACUUM_ADVICE = (
     "If autovacuum holds the lock, make it yield by starting the transaction with: SET LOCAL lock_timeout = '10s'; "
-    f"LOCK TABLE <table> IN SHARE UPDATE EXCLUSIVE MODE; SET LOCAL lock_timeout = '{lock_timeouts.LOCK_TIMEOUT_MS}ms'"
+    f"LOCK TABLE <table> IN SHARE UPDATE EXCLUSIVE MODE; SET LOCAL lock_timeout = '{runner.LOCK_TIMEOUT_MS}ms'"
 )
 _SAVEPOINT = "SAVEPOINT mesh_storage_retry"
 # Alembic's INSERT of a first revision returns only the constant that it has sent.
@@ -65,6 +68,60 @@ _NON_BLOCKING = re.compile(
 )
 _COMMITTING_BLOCK = re.compile(r"\bCALL\b|\bCOMMIT\b(?!\s+(DROP|DELETE|PRESERVE))", re.IGNORECASE)
 _COMMITTING_SCRIPT = re.compile(r"(^|;) ?(CALL|COMMIT|END|PREPARE TRANSACTION)\b", re.IGNORECASE)
+
+
+class _Timeouts:
+    """The statements of the current revision that have timed out, and that it has not repeated by itself."""
+
+    def __init__(self, connection: sqlalchemy.Connection) -> None:
+        self.connection = connection
+        self.errors: dict[tuple[str | None, str], BaseException] = {}
+        self.has_own_timeout = False
+
+    def note_success(self, statement: str, parameters: object, **_: Any) -> None:
+        if self.errors:
+            self.errors.pop((statement, repr(parameters)), None)
+        if _SETS_TIMEOUT.search(statement) and statement != runner.build_set_lock_timeout():
+            self.has_own_timeout = True
+
+    def end_revision(self) -> None:
+        self.has_own_timeout = False
+        if self.errors:
+            raise next(iter(self.errors.values()))
+
+
+_current: ContextVar[_Timeouts | None] = ContextVar("timeouts", default=None)
+
+
+@contextmanager
+def reraising_caught_timeouts(connection: sqlalchemy.Connection) -> Generator[Callable[[], None]]:
+    """Yield a function that raises a caught timeout again. Call it before each revision is committed.
+
+    Revisions often ignore errors such as "already exists". Plain Alembic would wait for the lock, so such a handler
+    does not expect a timeout, and would let the revision be recorded without that statement.
+    """
+    timeouts = _Timeouts(connection)
+    token = _current.set(timeouts)
+    sqlalchemy.event.listen(connection, "after_cursor_execute", timeouts.note_success, named=True)
+    try:
+        yield timeouts.end_revision
+    except Exception as error:
+        if not (runner.is_lock_timeout(error) or isinstance(error, StorageTimeoutError)):
+            timeouts.end_revision()  # The revision has wrapped the timeout, or has failed because of it.
+        raise
+    finally:
+        sqlalchemy.event.remove(connection, "after_cursor_execute", timeouts.note_success)
+        _current.reset(token)
+
+
+def _note_lock_timeout(context: ExceptionContext) -> None:
+    """Record a lock timeout. NOWAIT causes the same SQLSTATE, but in another function of the server."""
+    timeouts = _current.get()
+    error = context.original_exception
+    if timeouts is None or timeouts.has_own_timeout or context.connection is not timeouts.connection:
+        return
+    if isinstance(error, psycopg.errors.LockNotAvailable) and error.diag.source_function == "ProcessInterrupts":
+        timeouts.errors[context.statement, repr(context.parameters)] = context.sqlalchemy_exception or error
 
 
 class RetryGuard:
@@ -149,14 +206,14 @@ class RetryGuard:
                 self._set_mark()
                 self._calls = [call, self._set_mark]
             return
-        usual_ms = lock_timeouts.LOCK_TIMEOUT_MS
+        usual_ms = runner.LOCK_TIMEOUT_MS
         is_changed = _try_statement(self.connection, _CHANGE_TIMEOUT.format(usual_ms, timeout_ms))
         try:
             call(cursor)
         except runner.IN_USE as error:
             self.roll_back()
             part = f"{_summarize(statement)} may have committed too, for example an invalid index. "
-            raise describe_partial_commit(self.revision, part) from error
+            raise _describe_partial_commit(self.revision, part) from error
         finally:
             if is_changed:
                 _try_statement(self.connection, _CHANGE_TIMEOUT.format(timeout_ms, usual_ms))
@@ -171,14 +228,14 @@ class RetryGuard:
                     call(cursor)
             except runner.IN_USE as error:
                 if not roll_back():
-                    raise describe_partial_commit(self.revision) from error
+                    raise _describe_partial_commit(self.revision) from error
                 pending[:] = calls
                 raise
 
         try:
             runner.retry_while_locked(attempt, partial(log_retry, f"a transaction of revision {self.revision}"))
         except runner.IN_USE as error:
-            raise describe_partial_commit(self.revision) from error
+            raise _describe_partial_commit(self.revision) from error
 
     def _set_mark(self, _cursor: object = None) -> None:
         mark = uuid4().hex
@@ -207,7 +264,7 @@ def log_retry(subject: str) -> None:
     )
 
 
-def describe_partial_commit(revision: str | None, detail: str = "") -> StorageTimeoutError:
+def _describe_partial_commit(revision: str | None, detail: str = "") -> StorageTimeoutError:
     return StorageTimeoutError(
         f"revision {revision} hit the lock timeout after it had committed part of its work, and the rest cannot be "
         "retried, for example because it has read rows. Its statements up to its last commit are committed, but the "
@@ -241,7 +298,7 @@ def guarding(connection: sqlalchemy.Connection, *, is_retry: bool) -> Generator[
             yield guard
     except Exception as error:
         if runner.is_lock_timeout(error) and guard.revision and not (guard.can_restart and guard.roll_back()):
-            raise describe_partial_commit(guard.revision) from error
+            raise _describe_partial_commit(guard.revision) from error
         guard.restore_options()
         raise
     finally:
@@ -267,7 +324,7 @@ def in_savepoint(connection: sqlalchemy.Connection, get_revision: Callable[[], s
         if not connection.invalidated and not _try_statement(connection, f"ROLLBACK TO {_SAVEPOINT}"):
             connection.connection.rollback()
             if runner.is_lock_timeout(error):
-                describe = _describe_rollback if is_rolled_back else describe_partial_commit
+                describe = _describe_rollback if is_rolled_back else _describe_partial_commit
                 raise describe(get_revision()) from error
         raise
     finally:
@@ -283,7 +340,7 @@ def _listen(engine: sqlalchemy.Engine) -> None:
 
 
 def _set_lock_timeout(connection: sqlalchemy.Connection) -> None:
-    connection.exec_driver_sql(lock_timeouts.build_set_lock_timeout())
+    connection.exec_driver_sql(runner.build_set_lock_timeout())
 
 
 def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
@@ -299,7 +356,7 @@ def _execute(method: str, cursor: Any, statement: str, *arguments: Any) -> bool:
 
 
 _LISTENERS: dict[str, Any] = {
-    "handle_error": app_caught_timeouts.note_lock_timeout,
+    "handle_error": _note_lock_timeout,
     "do_execute": partial(_execute, "execute"),
     "do_executemany": partial(_execute, "executemany"),
     "do_execute_no_params": partial(_execute, "execute"),
@@ -314,7 +371,7 @@ def single_attempt_timeout_ms(statement: str) -> int | None:
     """
     keywords = _keywords(statement)
     if _NON_BLOCKING.match(keywords):
-        return lock_timeouts.non_blocking_timeout_ms()
+        return runner.non_blocking_timeout_ms()
     is_block = re.match(r"[; ]*DO\b", keywords, re.IGNORECASE)
     has_nested_comment = re.search(r"/\*(?:(?!\*/).)*/\*", statement, re.DOTALL)  # It could hide any keyword.
     commits = _COMMITTING_SCRIPT.search(keywords) or (is_block and _COMMITTING_BLOCK.search(statement))

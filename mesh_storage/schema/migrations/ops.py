@@ -20,7 +20,7 @@ import sqlalchemy.exc
 from alembic import op
 
 from mesh_storage._adapters.alembic import get_options, is_offline
-from mesh_storage.schema.migrations import frozen_sql, lock_timeouts, runner
+from mesh_storage.schema.migrations import frozen_sql, runner
 from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
 from mesh_storage.schema.privileges.auto_grant import granted_by_upgrade
@@ -110,7 +110,7 @@ def lock(table: str, referring: str | None = None) -> None:
         StorageTimeoutError: A prepared transaction holds a lock on the table, and must be committed or rolled back
             manually.
     """
-    limits = chain([lock_timeouts.FIRST_ATTEMPT_TIMEOUT_MS], repeat(lock_timeouts.LOCK_TIMEOUT_MS))
+    limits = chain([runner.FIRST_ATTEMPT_TIMEOUT_MS], repeat(runner.LOCK_TIMEOUT_MS))
     orders = cycle([(table,)] if referring is None else [(table, referring), (referring, table)])
 
     def attempt() -> None:
@@ -164,7 +164,7 @@ def _lock(tables: tuple[str, ...], limit_ms: int) -> None:
         raise InUseError(
             f"could not lock {table}, because the transactions that use it did not end in time: {_holders(table)}"
         ) from error
-    op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
+    op.execute(f"SET LOCAL lock_timeout TO '{runner.LOCK_TIMEOUT_MS}ms'")
 
 
 def _end_transaction() -> None:
@@ -195,13 +195,13 @@ def set_short_lock_timeout() -> None:
 
     Both are set with SQL statements, so that scripts generated with `--sql` include them too.
     """
-    op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.LOCK_TIMEOUT_MS}ms'")
+    op.execute(f"SET LOCAL lock_timeout TO '{runner.LOCK_TIMEOUT_MS}ms'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
 def set_long_lock_timeout() -> None:
     """Set a longer lock timeout, for statements that take at most SHARE UPDATE EXCLUSIVE and so block no service."""
-    op.execute(f"SET LOCAL lock_timeout TO '{lock_timeouts.NON_BLOCKING_TIMEOUT_S}s'")
+    op.execute(f"SET LOCAL lock_timeout TO '{runner.NON_BLOCKING_TIMEOUT_S}s'")
     op.execute("SET LOCAL statement_timeout TO 0")
 
 
@@ -213,7 +213,7 @@ def outside_transaction() -> Generator[None]:
         return
     op.execute(close_new_objects_sql())
     with op.get_context().autocommit_block():
-        op.execute(f"SET lock_timeout TO '{lock_timeouts.NON_BLOCKING_TIMEOUT_S}s'")
+        op.execute(f"SET lock_timeout TO '{runner.NON_BLOCKING_TIMEOUT_S}s'")
         op.execute("SET statement_timeout TO 0")
         yield
         op.execute("RESET statement_timeout")

@@ -10,8 +10,15 @@ from collections.abc import Callable, Iterator, Sequence
 
 from mesh_storage.models.table_names import FORMER_VERSION_TABLE, GO_TABLES, TABLES, VERSION_TABLE
 from mesh_storage.schema.privileges.api_roles import API_ROLES, SECRET_KEY_ROLE
-from mesh_storage.schema.privileges.app_tables import AppRelations, list_app_schemas
-from mesh_storage.schema.privileges.required import READER, SEQUENCES, SERVICE, Grants, clauses
+from mesh_storage.schema.privileges.required import (
+    READER,
+    SEQUENCES,
+    SERVICE,
+    AppRelations,
+    Grants,
+    clauses,
+    list_app_schemas,
+)
 from mesh_storage.schema.sql_helpers import Connection, column, execute, literals, quoted, rows
 
 _LIBRARY_TABLES_AND_COLUMNS = f"""

@@ -19,7 +19,7 @@ from typing import Protocol
 import psycopg
 import sqlalchemy.exc
 
-from mesh_storage._changes.log_format import (
+from mesh_storage._changes.types import (
     OF_PARTITIONS,
     REPOSITORIES,
     ROWS,

@@ -6,7 +6,7 @@ import inspect
 import operator
 from collections.abc import Callable
 
-from mesh_storage._util.callbacks import check_arguments, check_function, is_function
+from mesh_storage._util.arguments import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
 
 call_work = call_handler = operator.call

@@ -13,8 +13,7 @@ from typing import Any
 
 from mesh_storage.topology import grids
 from mesh_storage.topology.columns import COLUMNS, Column, column_of
-from mesh_storage.topology.records import CONVERT_TEXT, Kind, Record, Topology, unreadable
-from mesh_storage.topology.tables import EMPTY, Options, Table
+from mesh_storage.topology.records import CONVERT_TEXT, EMPTY, Kind, Options, Record, Table, Topology, unreadable
 
 _DELIMITERS = ",;\t|"
 _SEPARATOR_LINE = re.compile(r'"?sep=([^\r\n" ])"?[,;\t]*\s*', re.IGNORECASE)

@@ -9,22 +9,28 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, cast
 
-from mesh_storage.topology.columns import list_examples, normalized, quoted
+from mesh_storage.topology.columns import COMMON_VALUES, list_examples, normalized, quoted
 from mesh_storage.topology.grids import find_column, is_complete, parse_header
-from mesh_storage.topology.limits import MAX_JSON_COLUMNS, check_value_count
 from mesh_storage.topology.records import (
     CONVERT,
     CONVERT_TEXT,
     ENDS,
     KINDS,
     LENIENT,
+    MAX_JSON_COLUMNS,
+    SAMPLE_SIZE,
     Kind,
+    Layout,
+    Options,
     Problem,
+    Row,
+    Table,
     Topology,
+    check_value_count,
+    drain,
+    sample_columns,
     unreadable,
 )
-from mesh_storage.topology.synonyms import COMMON_VALUES
-from mesh_storage.topology.tables import SAMPLE_SIZE, Layout, Options, Row, Table, drain, sample_columns
 
 _SHAPE = 'the file must contain an object with the lists "meshes", "nodes", "routes", "links" or "devices"'
 _STRING = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')

@@ -16,9 +16,18 @@ from mesh_storage.errors import ConfigurationError, InvalidInputError
 from mesh_storage.topology import grids
 from mesh_storage.topology.columns import list_examples, quoted
 from mesh_storage.topology.formats import csv_format
-from mesh_storage.topology.limits import SizeBudget
-from mesh_storage.topology.records import LENIENT, Problem, Topology, unreadable
-from mesh_storage.topology.tables import EMPTY, BrokenCell, Options, Table, is_blank
+from mesh_storage.topology.records import (
+    EMPTY,
+    LENIENT,
+    BrokenCell,
+    Options,
+    Problem,
+    SizeBudget,
+    Table,
+    Topology,
+    is_blank,
+    unreadable,
+)
 
 _USUAL_TITLES = ("nodes", "devices", "hosts", "inventory", "links", "edges", "routes")
 _UNCALCULATED = BrokenCell("the formula has no stored result")

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from mesh_storage import AlreadyExistsError, ConfigEntry, ConflictError, InvalidInputError, Message, Node, NotFoundError
-from mesh_storage._util import call_sites
+from mesh_storage._util import callers
 from tests.support import both_apis
 from tests.support.helpers import message, undone
 
@@ -28,7 +28,7 @@ each_repository = pytest.mark.parametrize(
 
 @pytest.fixture
 def events(caplog, monkeypatch):
-    monkeypatch.setattr(call_sites, "_reported", Counter())
+    monkeypatch.setattr(callers, "_reported", Counter())
     return lambda: [record.event for record in caplog.records if record.event != "slow_unit_of_work"]
 
 

@@ -16,8 +16,8 @@ import psycopg
 import pytest
 
 from mesh_storage import ClosedError, ConflictError, MeshStorage, StorageTimeoutError
-from mesh_storage._kv import lease_timer
-from mesh_storage._kv.lease_timer import LeaseTerm
+from mesh_storage._kv import timing
+from mesh_storage._kv.timing import LeaseTerm
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import HOUR, Raw, executed, logged
@@ -76,10 +76,10 @@ def test_lease_is_renewed_until_with_block_ends(storage: MeshStorage) -> None:
 def test_lease_clock_includes_time_while_machine_is_suspended(
     storage: MeshStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert lease_timer.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
+    assert timing.now() == pytest.approx(time.clock_gettime(time.CLOCK_BOOTTIME), abs=1)
     with storage.lease("leader", b"a", ttl=HOUR) as lease:
-        awake = lease_timer.now
-        monkeypatch.setattr(lease_timer, "now", lambda: awake() + HOUR.total_seconds())
+        awake = timing.now
+        monkeypatch.setattr(timing, "now", lambda: awake() + HOUR.total_seconds())
         assert not lease.held
 
 

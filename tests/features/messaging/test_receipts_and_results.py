@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mesh_storage import ConflictError, Delivery, InvalidInputError, MeshStorage, UnitOfWork
-from mesh_storage._queue import receipts
+from mesh_storage._queue.types import decode_receipt, encode_receipt
 from tests.support import both_apis
 from tests.support.helpers import (
     EMPTY,
@@ -54,13 +54,13 @@ names = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]
 @settings(derandomize=True, database=None, deadline=None, max_examples=60)
 @given(claimed=st.tuples(names, names.map(lambda each: each[:64]), st.integers(0, 2**63 - 1)), data=st.data())
 def test_receipt_is_url_safe_and_rejected_when_truncated_or_altered(claimed: Any, data: st.DataObject) -> None:
-    receipt = receipts.encode_receipt(*claimed)
+    receipt = encode_receipt(*claimed)
     assert re.fullmatch(r"[\w-]+", receipt, re.ASCII)
-    assert receipts.decode_receipt(receipt) == claimed
+    assert decode_receipt(receipt) == claimed
     place, other = data.draw(st.integers(0, len(receipt) - 1)), data.draw(st.text(max_size=2))
     for wrong in {receipt[:place], receipt[:place] + other + receipt[place + 1 :], receipt + other} - {receipt}:
         with pytest.raises(InvalidInputError, match="not a delivery receipt"):
-            receipts.decode_receipt(wrong)
+            decode_receipt(wrong)
 
 
 def test_ack_nack_extend_and_bury_accept_receipts_instead_of_deliveries(storage: MeshStorage) -> None:

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from mesh_storage import Mesh, Node
-from mesh_storage._util import call_sites
+from mesh_storage._util import callers
 from tests.support.app_migrations import migrate
 from tests.support.both_apis import opener
 from tests.unit_of_work.tracking.models import SAMPLE, create_tables
@@ -35,7 +35,7 @@ def raw(url):
 
 @pytest.fixture
 def storage(opened, raw, monkeypatch):
-    monkeypatch.setattr(call_sites, "_reported", Counter())
+    monkeypatch.setattr(callers, "_reported", Counter())
     raw.execute(SAMPLE)
     raw.execute("DELETE FROM nodes; DELETE FROM mesh; DELETE FROM reports; DELETE FROM notes")
     return opened

@@ -1,1 +1,0 @@
-"""WAL positions, and the rules that decide whether a replica may serve a read."""

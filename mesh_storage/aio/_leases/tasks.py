@@ -1,0 +1,296 @@
+"""The loop that implements `every`: wait until a task is due and its grace period is over, and run it under a lease."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Self
+from weakref import WeakMethod
+
+from mesh_storage._kv.timing import LEASE_PREFIX, MAX_NAME_LENGTH, SCHEDULE_PREFIX, UPTIME_PREFIX, TaskSchedule
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.statement import Statement
+from mesh_storage._postgres.transaction.error_mapping import has_met_hidden_row
+from mesh_storage._postgres.transaction.options import TransactionOptions
+from mesh_storage._postgres.transaction.retry import LogThrottle, track_task
+from mesh_storage._queue.handlers import Stop, check_stop, find_raise_location, is_from_application
+from mesh_storage._util.arguments import YEAR_S, Duration, check_arguments, check_done, check_seconds
+from mesh_storage.aio._changes.waiter import STOP_CHECK_S, interruptible_sleep
+from mesh_storage.aio._concurrency.callbacks import call_handler, call_work, check_work
+from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, run_gracefully
+from mesh_storage.aio._leases.lease import AsyncLease
+from mesh_storage.aio._leases.locking_transactions import END_PREDECESSORS, AsyncTaskTransaction
+from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._unit_of_work_context import AsyncLazyUnitOfWorkContext, AsyncUnitOfWorkContext
+from mesh_storage.aio.unit_of_work import AsyncUnitOfWork
+from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, MeshStorageError
+
+logger = logging.getLogger("mesh_storage")
+
+_LEASE_S = 10.0
+_MAX_SLEEP_S = 30.0
+"""The schedule is read again after this time, because an operator or a restore may have changed it."""
+_BUSY_POLL_S = 1.0
+_SLOW_INTERVALS = 3
+_MIN_SLOW_S = 0.5
+_INSUFFICIENT_PRIVILEGE = "42501"
+_READING = TransactionOptions(read_only=True, timeout=5.0, overflow=True)
+_WRITING = TransactionOptions(timeout=5.0, overflow=True)
+_CLOCK = Statement("SELECT CAST(extract(epoch FROM clock_timestamp()) AS float8)")
+
+_MIN_TTL_S = 1.0
+_MAX_TTL_S = 10.0
+_OPTIONS = TransactionOptions(timeout=5.0, autocommit=True, overflow=True)
+_SERVER_TIME = Statement("SELECT clock_timestamp()")
+_REACH_WORKERS = Statement("SELECT 1 FROM mesh_node_state LIMIT 1")
+"""Fails while a Citus worker is down, as the heartbeats of that worker's nodes do."""
+
+
+class _RunContext(AsyncLazyUnitOfWorkContext):
+    transaction_class = AsyncTaskTransaction
+    calls_handler = True
+
+
+class AsyncTaskLoop:
+    """One process's part in a periodic task."""
+
+    def __init__(
+        self,
+        storage: object,
+        pool: AsyncPool,
+        work: Callable[[AsyncUnitOfWork], Awaitable[object]],
+        *,
+        name: str,
+        interval: Duration,
+        grace: Duration | None,
+        stop: Stop | None,
+    ) -> None:
+        self._storage = storage
+        self._pool = pool
+        self._name = validation.text("name", name, MAX_NAME_LENGTH)
+        self._key = SCHEDULE_PREFIX + self._name
+        self._interval = check_seconds("interval", interval, YEAR_S)
+        grace_s = 0.0 if grace is None else check_seconds("grace", grace, YEAR_S, shortest=0)
+        self._grace = AsyncGracePeriod(storage, pool, self._name, grace_s)
+        self._slow_s = max(self._interval * _SLOW_INTERVALS, _MIN_SLOW_S)
+        self._slow_runs = LogThrottle()
+        check_work("work", work)
+        check_arguments("work", work, "uow")
+        self._work = work
+        self._stop = check_stop(stop)
+        self._has_ended = False
+        self._outage = track_task(self._name)
+
+    async def run(self) -> None:
+        """Run the task whenever it is due, until the loop is stopped."""
+        async with self._grace:
+            await run_gracefully(self._repeat, self._end)
+
+    def _end(self) -> None:
+        self._has_ended = True
+
+    def _is_stopping(self) -> bool:
+        return self._has_ended or (self._stop is not None and self._stop.is_set()) or self._pool.closed
+
+    async def _repeat(self) -> None:
+        while not self._is_stopping():
+            try:
+                pause = await self._run_if_due()
+                self._outage.over()
+            except ClosedError:
+                return
+            except MeshStorageError as error:
+                pause = self._outage.pause(error)
+            await interruptible_sleep(self._is_stopping, min(pause, _MAX_SLEEP_S), STOP_CHECK_S)
+
+    async def _run_if_due(self) -> float:
+        """Return the seconds until the schedule should be read again."""
+        schedule, version, now = await self._read_schedule()
+        if not version:  # The task must be listed, and become overdue, even if its first run never starts or ends.
+            await self._create_schedule(schedule)
+        next_run = schedule.find_next_run(self._interval)
+        if next_run > now + self._interval:
+            with suppress(ConflictError):
+                await self._write_schedule(schedule.note_clock_reset(self._interval, now), version)
+            return 0.0
+        if next_run > now:
+            return next_run - now
+        if remaining := await self._grace.read_remaining():
+            return remaining
+        holder = f"{socket.gethostname()}:{os.getpid()}".encode()
+        lease = AsyncLease(self._storage, self._pool, LEASE_PREFIX + self._name, holder, ttl=_LEASE_S, wait=0)
+        try:
+            async with lease:
+                await self._end_predecessors()
+                schedule, version, now = await self._read_schedule()
+                is_due = version and schedule.find_next_run(self._interval) <= now
+                # The statements since the last check may have waited through an outage.
+                if is_due and not await self._grace.read_remaining() and not self._is_stopping():
+                    await self._run_once(lease, schedule, version, now)
+        except ConflictError:  # Another process holds the lease, or has changed the schedule.
+            await self._limit_lease()
+            return min(self._interval / 2, _BUSY_POLL_S)
+        return 0.0
+
+    async def _run_once(self, lease: AsyncLease, schedule: TaskSchedule, version: int, started: float) -> None:
+        context = _RunContext(self._storage, self._pool, TransactionOptions(fence=lease.fence(self._storage)))
+        context.handler = self._work
+        # A timer also reports a run that never ends.
+        timer = AsyncPeriodicTask(WeakMethod(self._log_slow_run), self._slow_s)
+        try:
+            async with context as uow:
+                context.transaction.restrict_commits("not by the session")
+                check_done("work", await call_handler(call_work, self._work, uow))
+                following = schedule.note_success(self._interval, started, await _read_clock(context.transaction))
+                await uow.state.put(self._key, following.encode())
+        except Exception as error:
+            if isinstance(error, InvalidInputError) and error.field == "work" and not is_from_application(error):
+                raise  # The function is of the wrong kind, so no run could succeed.
+            self._log_failure(error, schedule.failures + 1)
+            # The error's text may contain a secret, and the shared state is widely readable.
+            reason = f"{type(error).__name__} at {find_raise_location(error)}"
+            *_, now = await self._read_schedule()
+            # If the commit has succeeded despite the error, or another process has run the task, the version differs.
+            await self._write_schedule(schedule.note_failure(self._interval, now, reason), version)
+        finally:
+            await timer.stop()
+
+    async def _read_schedule(self) -> tuple[TaskSchedule, int, float]:
+        """Return the schedule, its row version and the database's time. A new task is due, and has the version 0."""
+        context = AsyncUnitOfWorkContext(self._storage, self._pool, _READING)
+        async with context as uow:
+            entry = await uow.state.find(self._key)
+            now = await _read_clock(context.transaction)
+        if entry is None:
+            return TaskSchedule(self._interval, due=now, next_run=now), 0, now
+        return TaskSchedule.decode(self._name, entry.value), entry.version or 0, now
+
+    async def _write_schedule(self, schedule: TaskSchedule, version: int) -> None:
+        async with AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING) as uow:
+            await uow.state.put(self._key, schedule.encode(), if_version=version)
+
+    async def _create_schedule(self, schedule: TaskSchedule) -> None:
+        try:
+            await self._write_schedule(schedule, 0)
+        except MeshStorageError as error:
+            if has_met_hidden_row(error) or (isinstance(error, ConflictError) and not error.actual):
+                raise ConflictError(
+                    f"the name of task {self._name!r} is taken, probably by a schedule that row-level security hides "
+                    "from this role; use names that are unique across tenants"
+                ) from error
+            if not isinstance(error, ConflictError):
+                raise
+
+    async def _limit_lease(self) -> None:
+        """Shorten a lease from before the clock was set back. Its holder may have died, or else will renew it."""
+        context = AsyncUnitOfWorkContext(self._storage, self._pool, _WRITING._replace(autocommit=True))
+        async with context as uow:
+            entry = await uow.state.find(LEASE_PREFIX + self._name)
+            latest = await _read_clock(context.transaction) + _LEASE_S
+            if entry and entry.version and entry.expires_at and entry.expires_at.timestamp() > latest:
+                with suppress(ConflictError):
+                    await uow.state.touch(entry.key, if_version=entry.version, ttl=_LEASE_S)
+
+    async def _end_predecessors(self) -> None:
+        try:
+            async with await self._pool.acquire(_READING) as transaction:
+                await transaction.execute(END_PREDECESSORS, {"lease": LEASE_PREFIX + self._name})
+        except MeshStorageError as error:
+            if error.sqlstate != _INSUFFICIENT_PRIVILEGE:
+                raise
+            logger.warning(
+                "could not end the transaction of a stalled run; run the task with the same role in all processes",
+                extra={"event": "task", "task": self._name},
+            )
+
+    async def _log_slow_run(self) -> None:
+        if self._slow_runs.due():
+            logger.warning(
+                "task %r has been running for %g s, far longer than its interval of %g s",
+                self._name,
+                self._slow_s,
+                self._interval,
+                extra={"event": "task", "task": self._name, "duration_s": self._slow_s},
+            )
+
+    def _log_failure(self, error: Exception, attempts: int) -> None:
+        raised_at = find_raise_location(error)
+        logger.warning(
+            "task %r failed, attempt %d: %s, raised at %s",
+            self._name,
+            attempts,
+            type(error).__name__,
+            raised_at,
+            extra={
+                "event": "task",
+                "task": self._name,
+                "attempts": attempts,
+                "error": type(error).__name__,
+                "raised_at": raised_at,
+            },
+        )
+        logger.debug("task failed", exc_info=error)
+
+
+async def _read_clock(transaction: AsyncTransaction) -> float:
+    ((now,),) = await transaction.fetch_all(_CLOCK)
+    return float(now)
+
+
+class AsyncGracePeriod:
+    """Renews a task's uptime entry for the duration of a `with` block, also during a long run.
+
+    All processes renew one expiring state entry. It expires only if none of them reaches the database, and the next
+    renewal then creates it again. Its age is therefore the time since the last outage, whichever processes have
+    restarted.
+    """
+
+    def __init__(self, storage: object, pool: AsyncPool, task: str, seconds: float) -> None:
+        self._storage = storage
+        self._pool = pool
+        self._key = UPTIME_PREFIX + task
+        self._seconds = seconds
+        self._ttl = min(max(seconds / 4, _MIN_TTL_S), _MAX_TTL_S)
+        self._pause = self._ttl / 4
+        self._renewal: AsyncPeriodicTask | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._seconds:
+            self._renewal = AsyncPeriodicTask(WeakMethod(self._renew_in_background), self._pause)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._renewal is not None:
+            await self._renewal.stop()
+
+    async def read_remaining(self) -> float:
+        """Return the seconds until the grace period ends, or 0 if it has ended."""
+        return max(0.0, self._seconds - await self._renew()) if self._seconds else 0.0
+
+    async def _renew_in_background(self) -> float:
+        try:
+            await self._renew()
+        except MeshStorageError as error:  # The task's loop reports the error when the task is due.
+            logger.debug("renewal failed", exc_info=error)
+        return self._pause
+
+    async def _renew(self) -> float:
+        """Renew the entry unless another process has just done so, and return its age in seconds."""
+        context = AsyncUnitOfWorkContext(self._storage, self._pool, _OPTIONS)
+        async with context as uow:
+            if self._pool.is_distributed:
+                await context.transaction.fetch_all(_REACH_WORKERS)
+            entry = await uow.state.find(self._key)
+            ((now,),) = await context.transaction.fetch_all(_SERVER_TIME)
+            if entry is not None and entry.updated_at > now:
+                # The clock was set back, so the entry would have survived an outage.
+                with suppress(ConflictError):
+                    await uow.state.delete(self._key, if_version=entry.version)
+                entry = None
+            if entry is None or (now - entry.updated_at).total_seconds() >= self._pause / 2:
+                entry = await uow.state.put(self._key, b"", ttl=self._ttl)
+            return float((now - entry.created_at).total_seconds())

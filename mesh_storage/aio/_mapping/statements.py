@@ -1,0 +1,410 @@
+"""Execute the reads, deletions and bulk updates of a model repository, through `uow.session` or with precompiled SQL.
+
+The objects of a precompiled read are detached, or join `uow.session` as if it had loaded them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
+from typing import Any, Generic, TypeVar, TypeVarTuple
+
+import psycopg
+import sqlalchemy.exc
+from sqlalchemy import BigInteger, func, literal, true
+from sqlalchemy.exc import StatementError
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
+
+from mesh_storage._adapters.sqlalchemy import EAGER
+from mesh_storage._mapping.column_codecs import ColumnCodec, is_sql
+from mesh_storage._mapping.criteria_cache import Bound, Criterion
+from mesh_storage._mapping.eager_loading import Related
+from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo
+from mesh_storage._mapping.pagination import KeysetPosition, Listing
+from mesh_storage._mapping.related_objects import list_members
+from mesh_storage._mapping.session import bulk
+from mesh_storage._mapping.session.reader import Reader
+from mesh_storage._mapping.session.writing import check_cascade
+from mesh_storage._mapping.write_values import Sent, preparer_of
+from mesh_storage._postgres.error_translation import QUOTED
+from mesh_storage._postgres.statement import Parameters, Row, Statement
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
+from mesh_storage.aio._postgres.session import AsyncJoinedSession, session_of
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
+from mesh_storage.models import LogEntry, Message
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+_NO_OP = nullcontext()
+
+_DATA_EXCEPTION = "22"
+_PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")
+"""The CONTEXT field of an error in parsing a bound parameter, which is how a Session sends values."""
+
+
+async def _call_translated(transaction: AsyncTransaction, footprint: Statement, call: Callable[[], T]) -> T:
+    """Call a function that uses a session, and translate the errors of SQLAlchemy and the driver."""
+    if footprint.writes:
+        transaction.require_transaction()
+    await transaction.perform(transaction.share)
+    writes_before = transaction.connection.session_writes
+    try:
+        return await call_sqlalchemy(call)
+    except (sqlalchemy.exc.StatementError, psycopg.Error) as error:
+        cause = error.orig if isinstance(error, sqlalchemy.exc.DBAPIError) and error.orig else error
+        raise await transaction.note_failure(cause, footprint) from cause
+    except Exception as error:
+        has_written = transaction.connection.session_writes != writes_before
+        translated = _translate(transaction, footprint, error, has_written=has_written)
+        if translated is error:
+            raise
+        raise translated from error
+    except BaseException as interrupt:
+        await transaction.note_failure(interrupt)
+        raise
+
+
+def _translate(
+    transaction: AsyncTransaction, footprint: Statement, error: Exception, *, has_written: bool
+) -> Exception:
+    """Translate an error that did not come from the server. An exception raised by a listener is returned unchanged."""
+    if isinstance(error, (StaleDataError, ObjectDeletedError)):
+        message = "another transaction changed or deleted a row during this write; retry"
+        return transaction.failure or transaction.fail(ConflictError(message, retryable=True))
+    if isinstance(error, sqlalchemy.exc.SQLAlchemyError):
+        error = InvalidInputError(
+            f"SQLAlchemy rejected the call: {error}", field="entities" if footprint.writes else "load"
+        )
+    if has_written and transaction.failure is None:  # A partially executed call must not be committed.
+        message = f"a listener raised {type(error).__name__} after the call had written a row; roll back"
+        transaction.fail(error if isinstance(error, MeshStorageError) else MeshStorageError(message))
+    return error
+
+
+def naming_field(
+    transaction: AsyncTransaction, model: ModelInfo[Any], rows: Iterable[Mapping[str, Any]]
+) -> AbstractContextManager[None]:
+    """Let the error name the attribute if the server or a column's type rejects one of these values."""
+    # A failed flush expires the objects, so their values are copied.
+    return _NO_OP if model.is_binary else _naming_field(transaction, model, [*map(dict[str, Any], rows)])
+
+
+@contextmanager
+def _naming_field(transaction: AsyncTransaction, model: ModelInfo[Any], rows: list[dict[str, Any]]) -> Generator[None]:
+    try:
+        yield
+    except MeshStorageError as error:
+        if (named := _with_field(error, model, rows)) is None:
+            raise
+        raise transaction.fail(named) if transaction.has_failed() else named from error.__cause__
+
+
+class AsyncSessionCalls(Generic[M]):
+    """Executes each call in the unit of work's Session, and returns its objects."""
+
+    def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
+        self._transaction = transaction
+        self._model = model
+
+    async def find(
+        self, key: Sequence[Any], _parameters: Parameters, load: Sequence[Any], for_update: ForUpdate
+    ) -> M | None:
+        return await self._read(lambda reader: reader.find(key), load, for_update=for_update)
+
+    async def select(
+        self,
+        listing: Listing[M],
+        load: Sequence[Any],
+        limit: int | None,
+        for_update: ForUpdate,
+        *,
+        offset: int = 0,
+        is_ordered: bool = True,
+    ) -> list[M]:
+        skipped = literal(offset, BigInteger) if offset else None
+        statement = listing.entities(is_ordered=is_ordered).limit(limit).offset(skipped)
+        return await self._read(lambda reader: reader.select(statement), load, for_update=for_update)
+
+    async def look_up(
+        self,
+        query: Bound,  # noqa: ARG002 - only the fast path can execute it
+        build_listing: Callable[[], Listing[M]],
+        load: Sequence[Any],
+        limit: int | None,
+    ) -> list[M]:
+        return await self.select(build_listing(), load, limit, False, is_ordered=limit is None)
+
+    async def select_batch(
+        self, listing: Listing[M], load: Sequence[Any], place: KeysetPosition | None, size: int, wanted: int
+    ) -> tuple[Sequence[Row], Iterable[M]]:
+        rows = await self._read(lambda reader: reader.select_page(listing, place, size), load)
+        return rows, [entity for entity, *_ in rows[:wanted]]
+
+    async def select_keys(self, listing: Listing[M]) -> Sequence[Row]:
+        return await self._read(lambda reader: reader.session.execute(listing.entity_keys()).all())
+
+    async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:  # noqa: ARG002 - as in `look_up`
+        return int((await self._read(lambda reader: reader.select_matching(criteria, func.count())))[0][0])
+
+    async def exists(self, criteria: Sequence[Criterion]) -> bool:
+        return bool(await self._read(lambda reader: reader.select_matching(criteria, true(), limit=1)))
+
+    async def find_keys(self, criteria: Sequence[Criterion]) -> Sequence[Row]:
+        return await self._read(lambda reader: reader.select_matching(criteria, *self._model.key_attributes))
+
+    async def delete(self, key: Sequence[Any], *, cascade: bool, given: M | None) -> bool:
+        """Delete a row, and return whether it existed. `given` is the caller's object, whose version is compared."""
+        preparer = preparer_of(self._model)
+
+        def delete(session: AsyncJoinedSession) -> bool:
+            is_own = given is not None and given in session
+            session.flush_with(())
+            if is_own and instance_state(given).deleted:  # The flush has deleted it as an orphan.
+                return True
+            if cascade and given is not None and not is_own:
+                check_cascade(session, given)
+            expected = None if given is None else preparer.find_expected_version(given)
+            entity = Reader(session, self._model, for_update=True).find(key)
+            if entity is None:
+                return False
+            preparer.check_version(expected, vars(entity))
+            session.outdated.unload_cascades([entity] if cascade else [], only_outdated=False)
+            session.outdated.relationships.discard(instance_state(entity))
+            with session.flushing_only(()):
+                bulk.delete_objects(session, [entity], cascade=cascade)
+            return True
+
+        return await self.write(delete)
+
+    async def delete_many(self, criteria: Sequence[Criterion]) -> int:
+        def delete(session: AsyncJoinedSession) -> int:
+            session.flush_with(())
+            return bulk.delete_many(session, self._model, criteria)
+
+        return await self.write(delete)
+
+    async def _read(
+        self, work: Callable[[Reader[M]], T], load: Sequence[Any] = (), *, for_update: ForUpdate = False
+    ) -> T:
+        session = session_of(self._transaction)
+        if session.has_pending_changes() and self._transaction.failure is None:
+            # An error of this flush must not be blamed on the criteria of the read.
+            await self._transaction.in_session(session.autoflush_with, ())
+        reader = Reader(session, self._model, load, for_update)
+        return await _call_translated(self._transaction, self._model.read_footprint, lambda: work(reader))
+
+    async def update_many(self, criteria: Sequence[Criterion], assigned: dict[str, Any], sent: Sent) -> int:
+        model = self._model
+        values = assigned | {name: value for name, value in sent.items() if model.values[name].is_sent_unchanged}
+
+        def update(session: AsyncJoinedSession) -> int:
+            session.flush()
+            written = set[Any]() if session.identity_map else None
+            count = bulk.update_many(session, model, criteria, values, written)
+            if written and not model.has_plain_key:
+                written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
+            session.read_keys_again(written or ())
+            return count
+
+        with naming_field(self._transaction, model, [assigned]):
+            return await self.write(update)
+
+    async def write(self, work: Callable[[AsyncJoinedSession], T]) -> T:
+        """Call a function that writes through the session."""
+        self._transaction.options.check_writable()
+        session = session_of(self._transaction)
+        return await _call_translated(self._transaction, self._model.write_footprint, lambda: work(session))
+
+
+class AsyncPrecompiledReader(Generic[M]):
+    """Executes each read as SQL of the library's own. `load` holds the items that `checked_load` returns."""
+
+    __slots__ = ("_model", "_transaction")
+
+    is_detached = True
+
+    def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
+        self._transaction = transaction
+        self._model = model
+
+    async def find(
+        self,
+        key: Sequence[Any],  # noqa: ARG002 - a Session needs the key as it was given
+        parameters: Parameters,
+        load: Sequence[Any],
+        for_update: ForUpdate,
+    ) -> M | None:
+        model = self._model
+        query = model.find_locked(for_update) if for_update else model.find
+        rows = await self._transaction.fetch_all(*query.bound(parameters))
+        if not rows:
+            return None
+        if load or not self.is_detached:
+            return (await self._load_objects(rows, load, for_update))[0]
+        return model.one(rows[0])
+
+    async def select(
+        self,
+        listing: Listing[M],
+        load: Sequence[Any],
+        limit: int | None,
+        for_update: ForUpdate,
+        *,
+        offset: int = 0,
+        is_ordered: bool = True,
+    ) -> list[M]:
+        rows = await self._transaction.fetch_all(*listing.rows(limit, for_update, offset=offset, is_ordered=is_ordered))
+        return await self._load_objects(rows, load, for_update)
+
+    async def look_up(
+        self,
+        query: Bound,
+        build_listing: Callable[[], Listing[M]],  # noqa: ARG002 - only a Session needs the listing
+        load: Sequence[Any],
+        limit: int | None,  # noqa: ARG002 - as above
+    ) -> list[M]:
+        return await self._load_objects(await self._transaction.fetch_all(*query), load, False)
+
+    async def select_batch(
+        self, listing: Listing[M], load: Sequence[Any], place: KeysetPosition | None, size: int, wanted: int
+    ) -> tuple[Sequence[Row], Iterable[M]]:
+        rows = await self._transaction.fetch_all(*listing.page(place, size))
+        # A page is returned whole, whereas a stream builds each detached object when it is needed.
+        if load or wanted < size or not self.is_detached:
+            return rows, await self._load_objects(rows[:wanted], load, False)
+        return rows, self._model.load(rows)
+
+    async def select_keys(self, listing: Listing[M]) -> Sequence[Row]:
+        return await self._transaction.fetch_all(*listing.primary_keys())
+
+    async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:
+        query = self._model.matching("count", criteria) if build_query is None else build_query()
+        ((count,),) = await self._transaction.fetch_all(*query)
+        return int(count)
+
+    async def exists(self, criteria: Sequence[Criterion]) -> bool:
+        return bool(await self._transaction.fetch_all(*self._model.matching("exists", criteria)))
+
+    async def find_keys(self, criteria: Sequence[Criterion]) -> Sequence[Row]:
+        return await self._transaction.fetch_all(*self._model.matching("keys", criteria))
+
+    def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: ForUpdate) -> Iterable[Any]:  # noqa: ARG002 - for subclasses
+        return model.load(rows)
+
+    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
+        entities = [*self._model.load(rows)]
+        if load and entities:
+            await self._load_related(entities, load, for_update)
+        return entities
+
+    async def _load_related(self, entities: list[M], load: Sequence[Any], for_update: ForUpdate) -> None:
+        for relationship in load:
+            loader = Related(self._model, relationship)
+            query = loader.select(entities, is_distributed=self._transaction.pool.is_distributed)
+            rows = await self._transaction.fetch_all(*query)
+            loader.give(entities, rows, self._build(loader.target, rows, for_update))
+
+
+class AsyncEntryReader(AsyncPrecompiledReader[M]):
+    """Returns runtime entries, and lets the commit refuse an assignment to one of them that is not stored."""
+
+    __slots__ = ()
+
+    is_detached = False
+
+    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
+        return [*map(self._transaction.watch, await super()._load_objects(rows, load, for_update))]
+
+
+@cache
+def loads_only_columns(mapper: Any) -> bool:
+    """Return whether a Session's query for this model loads no related objects."""
+    is_plain = not issubclass(mapper.class_, (LogEntry, Message))
+    return is_plain and all(link.lazy not in (*EAGER, "noload", None) for link in mapper.relationships)
+
+
+class AsyncJoiningReader(AsyncPrecompiledReader[M]):
+    """Returns the session's object for each row."""
+
+    __slots__ = ()
+
+    is_detached = False
+
+    def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: ForUpdate) -> Iterable[Any]:
+        return session_of(self._transaction).join_loaded(model, model.load(rows), is_refresh=bool(for_update))
+
+    async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
+        if not rows:
+            return []
+        outdated = session_of(self._transaction).outdated
+        entities = [*self._build(self._model, rows, for_update)]
+        if not load and not outdated.relationships:
+            return entities
+        states = {*map(instance_state, entities)}
+        requested = [(state, link) for state in states for link in load]
+        with outdated.reloading(requested):
+            await self._load_related(entities, load, for_update)
+        if not outdated.relationships.isdisjoint(states | list_members(requested)):
+            footprint = self._model.read_footprint
+            await _call_translated(self._transaction, footprint, lambda: outdated.renew(states, current={*requested}))
+        return entities
+
+
+def _with_field(
+    error: MeshStorageError, model: ModelInfo[Any], rows: Sequence[Mapping[str, Any]]
+) -> InvalidInputError | None:
+    """Return an error that names the attribute that the server rejected, or None if it cannot be identified.
+
+    Values of types such as INET are sent as text and cast by the server. The error for a failed cast does not name the
+    column, but it does quote the value or name the type.
+    """
+    cause = error.__cause__
+    if not isinstance(cause, StatementError) and not (isinstance(error, InvalidInputError) and error.field is None):
+        return None
+    columns = {name: model.values[name] for name in model.checked_columns}
+    try:
+        sent = {name: _encode(codec, [row[name] for row in rows if name in row]) for name, codec in columns.items()}
+    except InvalidInputError as invalid:
+        return invalid
+    if not isinstance(cause, psycopg.Error):
+        return None
+    diag = cause.diag
+    # An error from other code, such as a trigger, cannot be traced to an attribute.
+    if diag.context and not _PARAMETER_CONTEXT.fullmatch(diag.context):
+        return None
+    if not (diag.datatype_name or (cause.sqlstate or "").startswith(_DATA_EXCEPTION)):
+        return None
+    quoted = QUOTED.search(diag.message_primary or "")
+    unquoted = QUOTED.sub("", diag.message_primary or "")
+    words = {diag.datatype_name, *re.findall(r"\w+", unquoted), (diag.source_file or "").removesuffix(".c")}
+
+    def evidence(name: str) -> tuple[bool, bool, bool]:
+        text = quoted[0][1:-1] if quoted else None
+        contains_text = text is not None and any(text in value for value in sent[name])
+        return contains_text, not words.isdisjoint(columns[name].type_words), text in sent[name]
+
+    ranked = sorted(((evidence(name), name) for name in columns if sent[name] and columns[name].is_cast), reverse=True)
+    if not ranked:
+        return None
+    (best, name), *others = ranked
+    contains_text, _, _ = best
+    # If several columns match the type named in the error, the rejected attribute cannot be identified.
+    if not any(best) or (not contains_text and any(found == best for found, _ in others)):
+        return None
+    values = columns[name]
+    return InvalidInputError(
+        f"{values.field} must be a valid {values.type_name}; the server rejected it (SQLSTATE {error.sqlstate})",
+        field=values.field,
+        sqlstate=error.sqlstate,
+        constraint=error.constraint,
+    )
+
+
+def _encode(codec: ColumnCodec, values: list[Any]) -> list[str]:
+    given = (value for value in values if (codec.is_decorated or value is not None) and not is_sql(value.__class__))
+    return [text for text in map(codec.send, given) if isinstance(text, str)]

@@ -1,0 +1,417 @@
+"""Execute `add`, `put` and `update`, with the flush of `uow.session` or with one array per column.
+
+The arrays serve only new, plain meshes, nodes and routes. Any other object joins the Session.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Generator, Iterable, Sequence
+from contextlib import contextmanager, suppress
+from copy import copy
+from functools import partial
+from itertools import chain
+from operator import itemgetter
+from typing import Any, Generic, cast
+
+from sqlalchemy.orm.attributes import flag_modified, instance_dict, instance_state, set_committed_value
+
+from mesh_storage._adapters.sqlalchemy import STATE, expunge_alone, originals_of
+from mesh_storage._mapping import array_writes, mutation_tracking
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.criteria_cache import Bound
+from mesh_storage._mapping.model_info import M, ModelInfo, model_of
+from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session.matching import (
+    Found,
+    check_class,
+    find_changed_values,
+    find_stored,
+    get_row_key,
+    lock_differing,
+    match_rows,
+    skip_stored_links,
+)
+from mesh_storage._mapping.session.reader import Reader
+from mesh_storage._mapping.session.reloading import list_unchanged_columns, reload_columns
+from mesh_storage._mapping.session.writing import find_differences
+from mesh_storage._mapping.write_values import Names, preparer_of
+from mesh_storage._postgres.statement import Row
+from mesh_storage.aio._mapping.statements import AsyncSessionCalls, naming_field
+from mesh_storage.aio._postgres.savepoint import savepoint
+from mesh_storage.aio._postgres.session import AsyncJoinedSession, session_of
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.errors import AlreadyExistsError, Committed, ConflictError, InvalidInputError, MeshStorageError
+from mesh_storage.models.hidden_attributes import list_hidden
+from mesh_storage.models.join_keys import would_lose_key
+
+_PUT_ATTEMPTS = 5
+
+_get_id = itemgetter("id")
+
+
+class AsyncFlushWriter(Generic[M]):
+    """Writes the objects of one call."""
+
+    def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
+        transaction.options.check_writable()
+        transaction.require_transaction()
+        self._transaction = transaction
+        self._model = model
+        self._session = session_of(transaction)
+        self._write = AsyncSessionCalls(transaction, model).write
+
+    async def add(self, entities: list[M]) -> list[M]:
+        def add(session: AsyncJoinedSession) -> None:
+            for entity in [entity for entity in entities if entity not in session]:
+                writing.prepare_new(session, entity)
+            session.write(entities)
+
+        if own := [entity for entity in entities if entity in self._session]:
+            await self._write_own(own)
+        with self._undoing_rejection(entities):
+            await self._write(add)
+        return entities
+
+    async def update(self, entity: M, *, is_precompiled: bool) -> M:
+        """Write an object's changes, and return the session's object for its row."""
+        model = model_of(entity.__class__)
+        preparer = preparer_of(model)
+        state = instance_state(entity)
+        with self._undoing_rejection([entity]):
+            self._reject_new_keys([entity])
+            if state.pending:
+                await self._write(lambda session: session.write([entity]))
+                return entity
+            key = preparer.find_key(entity)
+            parameters = model.key(key)
+            expected = preparer.find_expected_version(entity)
+            preparer.check_assigned(entity)
+            preparer.check_required(entity)
+            self._transaction.scopes.resumed.pop(state, None)
+            if not state.persistent and self._session.has_pending_changes():
+                writing.settle_backrefs(state)
+                await self._write(lambda session: session.flush_with(()))
+            # Unlike a failed flush, this check names the cause and does not abort the transaction.
+            with self._session.no_autoflush:
+                if is_precompiled and model is self._model:
+                    rows = model.read(await self._transaction.fetch_all(*model.find_for_write.bound(parameters)))
+                    row = dict(zip(model.columns, rows[0], strict=False)) if rows else None
+                else:
+                    (row,) = await self._write(
+                        lambda session: find_stored(session, model, model.keys, [key], lock=True)
+                    )
+            if row is None:
+                raise model.not_found(key)
+            preparer.check_version(expected, row)
+            return await self._write(lambda session: self._update(session, entity, row, expected))
+
+    def _update(self, session: AsyncJoinedSession, entity: M, row: dict[str, Any], expected: object) -> M:
+        model = model_of(entity.__class__)
+        state = instance_state(entity)
+        columns = preparer_of(model).columns
+        if not state.has_identity or (state.detached and columns.version is not None and expected is None):
+            return self._replace(session, [(entity, row)])[0]
+        if columns.version in columns.fixed and state.dict.get(columns.version) == expected is not None:
+            set_committed_value(entity, columns.version, expected)
+        if not state.persistent:
+            for name in mutation_tracking.changed(entity, model.documents):
+                flag_modified(entity, name)
+            for name in row.keys() - state.dict.keys() - originals_of(state).keys() - model.unlisted:
+                set_committed_value(entity, name, row[name])
+            self._renew_known(session, [entity])
+        names = list_unchanged_columns(state) & state.dict.keys() & row.keys() if columns.version is None else ()
+        is_outdated = names and writing.find_differences(model, {name: state.dict[name] for name in names}, row)
+        stored: M = session.write([entity])[0]
+        if is_outdated:  # Without a version, another client's change of other columns is no conflict.
+            session.outdated.renew_columns({instance_state(stored)})
+        return stored
+
+    async def put(self, entities: list[M], by: Names, *, nulls_count: bool) -> list[M]:
+        """Insert or update objects by a unique key, and return the session's objects for their rows."""
+        stored = {id(entity): entity for entity in entities}
+        for state in (state for state in map(instance_state, entities) if state.session is not self._session):
+            self._transaction.scopes.resumed.pop(state, None)
+            writing.settle_backrefs(state)
+        await self._write_own([entity for entity in entities if entity in self._session])
+        pending = [entity for entity in entities if entity not in self._session]
+        writes_before = self._transaction.connection.pending_writes
+        with self._undoing_rejection(pending):
+            try:
+                if pending:
+                    await self._put(pending, by, stored, nulls_count=nulls_count)
+            except MeshStorageError as error:
+                if self._transaction.connection.pending_writes > writes_before and not self._transaction.has_failed():
+                    self._transaction.fail(error)  # A part of the call must not be committed.
+                raise
+        return [stored[id(entity)] for entity in entities]
+
+    async def _write_own(self, own: list[M]) -> None:
+        """Write the session's own objects, and expunge those whose rows are gone, so that the call inserts them."""
+
+        def write(session: AsyncJoinedSession) -> None:
+            session.add_all(own)  # This cancels a pending deletion.
+            unchanged = [entity for entity in own if not instance_state(entity).modified]
+            session.write(own)
+            for entity in reload_columns(session, unchanged, lambda _: ()):
+                expunge_alone(session, entity)
+            session.outdated.renew_columns(session.outdated.columns.intersection(map(instance_state, own)))
+
+        self._reject_new_keys(own)
+        with self._undoing_rejection(own):
+            await self._write(write)
+
+    async def _put(self, pending: list[M], by: Names, stored: dict[int, M], *, nulls_count: bool) -> None:
+        def replace(session: AsyncJoinedSession, added: Sequence[M] = ()) -> None:
+            with session.no_autoflush:
+                locked, deleted[:] = lock_differing(session, existing)
+            joined = self._replace(session, locked, added)
+            stored.update(zip((id(entity) for entity, _ in locked), joined, strict=True))
+
+        def insert(session: AsyncJoinedSession) -> None:
+            for entity in new:
+                writing.make_none_explicit(entity)
+                writing.prepare_new(session, entity)
+            if is_linked:
+                replace(session, new)
+            else:
+                session.write(new)
+
+        for attempts_left in reversed(range(_PUT_ATTEMPTS)):
+            deleted: list[M] = []
+            new, existing = await self._write(partial(self._match, entities=pending, by=by, nulls_count=nulls_count))
+            # Inserting first avoids deadlocks, but a child that moves between the objects needs a single flush.
+            is_linked = bool(new and existing) and not all(map(self._model.has_only_columns, map(vars, pending)))
+            if new and not await self._try_insert(insert, pending if is_linked else new, may_fail=attempts_left > 0):
+                continue
+            if existing and not is_linked:
+                await self._write(replace)
+            if not (pending := deleted):
+                return
+        message = f"a {self._model.name} was repeatedly deleted by another transaction during put; retry"
+        raise self._transaction.fail(ConflictError(message, retryable=True))
+
+    def _match(
+        self, session: AsyncJoinedSession, entities: list[M], by: Names, *, nulls_count: bool
+    ) -> tuple[list[M], list[Found]]:
+        """Return the new objects, and the others with their rows, which show all earlier changes of the session."""
+        connection = self._transaction.connection
+        session.flush_with(())
+        while True:
+            with session.no_autoflush:  # An autoflush would compare the JSON values of all objects.
+                new, existing = match_rows(session, entities, by, nulls_count=nulls_count)
+            known = (session.identity_map.get(get_row_key(*pair)) for pair in existing)
+            writes_before = connection.session_writes
+            session.flush_with([entity for entity in known if entity is not None])
+            if connection.session_writes == writes_before:
+                return new, existing
+
+    async def _try_insert(
+        self, insert: Callable[[AsyncJoinedSession], None], entities: list[M], *, may_fail: bool
+    ) -> bool:
+        """Call `insert`, and return False if another transaction has inserted one of the keys first."""
+        with suppress(*[AlreadyExistsError] * may_fail):
+            async with savepoint(self._transaction, is_callers=False):
+                with self._undoing_rejection(entities):
+                    await self._write(insert)
+            return True
+        if self._transaction.failure is None:
+            return False
+        raise self._transaction.failure
+
+    def _replace(self, session: AsyncJoinedSession, found: list[Found], added: Sequence[M] = ()) -> list[M]:
+        """Write the attributes that are set on objects to their rows, as `Session.merge` does."""
+        entities = [entity for entity, _ in found]
+        assigned = [writing.list_assigned_collections(entity) for entity in entities]
+        constructed = [state for state in map(instance_state, entities) if not state.has_identity]
+        owns = self._load_own_objects(session, found)
+        for entity, row in found:
+            check_class(entity, row)
+            values = find_changed_values(entity, row)
+            preparer_of(model_of(entity.__class__)).check_for_session(entity, values)
+            writing.take_over(entity, row, values)
+        self._renew_known(session, entities, owns)
+        with session.no_autoflush:
+            skip_stored_links(session, entities)
+            for state in constructed:
+                writing.replace_single_children(session, state)
+        joined = session.write([*entities, *added])[: len(entities)]
+        if wanted := {
+            (instance_state(own), link): members
+            for own, collections in zip(joined, assigned, strict=True)
+            for link, members in collections
+        }:
+            session.outdated.reload(wanted)
+            writing.remove_other_members(wanted)
+            session.flush_with(())
+        return joined
+
+    def _load_own_objects(self, session: AsyncJoinedSession, found: list[Found]) -> list[Any]:
+        """Load the rows of constructed objects, so that the call's results still stand for them after a rollback."""
+        given = {get_row_key(entity, row): entity for entity, row in found if not instance_state(entity).has_identity}
+        if not self._transaction.is_callers or not given:
+            return []
+        loaded: list[Any] = []
+        with session.no_autoflush:
+            for class_ in dict.fromkeys(map(type, given.values())):
+                keys = [key[1] for key in given if type(given[key]) is class_ and key not in session.identity_map]
+                if keys:
+                    loaded += Reader[Any](session, model_of(cast("Any", class_))).select_by_keys(keys)
+        for own in loaded:  # A listener may need the attributes that are not mapped.
+            attributes = instance_dict(given[instance_state(own).key])
+            instance_dict(own).update(
+                {name: attributes[name] for name in attributes.keys() - {*instance_state(own).manager, STATE}}
+            )
+        return loaded
+
+    def _renew_known(self, session: AsyncJoinedSession, entities: list[M], current: Sequence[Any] = ()) -> None:
+        """Refresh the session's own objects for the rows of these, because they will receive the changes."""
+        skipped = {id(None), *map(id, current)}
+        if known := [entity for entity in map(session.get_known, entities) if id(entity) not in skipped]:
+            session.flush_with(known)
+            session.outdated.renew_columns({*map(instance_state, known)})
+
+    @contextmanager
+    def _undoing_rejection(self, entities: Sequence[Any]) -> Generator[None]:
+        """Keep a later commit from storing the objects of a call that was rejected."""
+        states = [*map(instance_state, entities)]
+        own = [state.obj() for state in states if state.persistent]
+        scopes = self._transaction.scopes
+        edited = {state: scopes.resumed[state] for state in scopes.resumed.keys() - states}
+        scope = scopes.enter()
+        try:
+            for state in states:
+                if state.session is not self._session:
+                    scopes.admit(state)
+                    writing.unload_former_children(state)
+            preparer_of(self._model).unset_omitted(entities)
+            with naming_field(self._transaction, self._model, map(vars, entities)):
+                yield
+        except Exception:
+            if not self._transaction.has_failed():  # Otherwise, the rollback restores them.
+                scopes.undo(scope)
+                scopes.resumed.update(edited)
+                for entity in own:
+                    self._session.set_aside(entity)
+            raise
+        finally:
+            scopes.keep(scope)
+
+    def _reject_new_keys(self, entities: Iterable[Any]) -> None:
+        """Refuse stored objects whose key was changed. The caller wants a copy, not a new key for the row."""
+        for state in map(instance_state, entities):
+            assigned = originals_of(state).keys() & self._model.keys if state.has_identity else ()
+            if moved := [name for name in assigned if state.attrs[name].history.deleted]:
+                field = f"{self._model.name}.{min(moved)}"
+                raise InvalidInputError(
+                    f"{field} was changed, but identifies the row. To copy the row, add a new {self._model.name}",
+                    field=field,
+                )
+
+
+def fits_arrays(model: ModelInfo[Any], entities: list[Any]) -> bool:
+    """Return whether these are constructed meshes, nodes or routes that have nothing but values for their columns."""
+    rows = [*map(instance_dict, entities)]
+    return (
+        model.is_binary
+        and model.keys == ("id",)
+        and "created" in model.columns
+        and {*map(type, entities)} == {model.model}
+        and all(map(model.has_only_columns, rows))
+        and not any(state.key or state.session_id for state in map(instance_state, entities))
+        and not any(map(is_sql, {*map(type, chain.from_iterable(map(dict[str, Any].values, rows)))}))
+        and not (model.unlisted and any(list_hidden(entity) or would_lose_key(entity) for entity in entities))
+    )
+
+
+class AsyncArrayWriter(Generic[M]):
+    """Writes objects for which `fits_arrays` is true. In an application's unit of work, they then join its session."""
+
+    def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
+        self._transaction = transaction
+        self._model = model
+
+    async def add(self, entities: list[M]) -> list[M]:
+        rows = await self._transaction.fetch_all(*array_writes.insert(self._model, entities))
+        by_id = {row[0]: row for row in self._model.read(rows)}
+        if len(rows) < len(entities):
+            message = f"a trigger skipped the insert of a {self._model.name}, so the call cannot return its row"
+            committed: Committed = "unknown" if self._transaction.is_idle() else "no"
+            raise self._transaction.fail(MeshStorageError(message, committed=committed))
+        # Only a trigger could have changed an id.
+        self._fill(entities, [by_id.get(vars(entity)["id"]) or rows[n] for n, entity in enumerate(entities)])
+        if self._has_session():
+            session_of(self._transaction).adopt(self._model, entities)
+        return entities
+
+    async def put(self, entities: list[M], by: Names) -> list[M] | None:
+        """Return the stored objects, or None if a Session has to finish the call, for example after a lost race."""
+        model = self._model
+        preparer = preparer_of(model)
+        keys = [preparer.unique_key(vars(entity), by) for entity in entities]
+        found = await self._find(by, keys)
+        new: list[int] = []
+        changed = defaultdict[frozenset[str], list[dict[str, Any]]](list)
+        for number, entity in enumerate(entities):
+            if (row := found.get(number)) is None:
+                new.append(number)
+                continue
+            if vars(entity).get("id") not in (None, row[0]) or preparer.find_expected_version(entity) is not None:
+                return None
+            values = preparer.replaced_values(entity)
+            if find_differences(model, values, dict(zip(model.columns, row, strict=False))):
+                changed[frozenset(values)].append(values | keys[number] | {"id": row[0]})
+            else:
+                preparer.check_for_session(entity, values)
+        # Concurrent calls lock their rows in the same order, so that they do not deadlock.
+        new.sort(key=lambda number: repr([*keys[number].values()]))
+        for number in new:
+            vars(entities[number]).update(keys[number])
+        added = [entities[number] for number in new]
+        updates = [array_writes.update(model, by, sorted(rows, key=_get_id)) for rows in changed.values()]
+        written = await self._write([array_writes.insert(model, added, skips_existing=True)] if added else [])
+        if len(updates) > 1:
+            await self._transaction.fetch_all(*array_writes.lock(model, sorted(chain(*changed.values()), key=_get_id)))
+        written |= await self._write(updates)
+        if len(written) < len(added) + sum(map(len, changed.values())):
+            return None
+        rows = [found.get(number) or (vars(entity)["id"],) for number, entity in enumerate(entities)]
+        self._fill(entities, [written.get(row[0], row) for row in rows], found)
+        return self._join_session(entities, found) if self._has_session() else entities
+
+    def _join_session(self, entities: list[M], found: Container[int]) -> list[M]:
+        # A rollback makes the caller's objects new again, whereas those of existing rows must stay in the session.
+        joining = [copy(entity) if number in found else entity for number, entity in enumerate(entities)]
+        stored = session_of(self._transaction).join_loaded(self._model, joining, is_refresh=True)
+        for entity, own in zip(entities, stored, strict=True):
+            if own is not entity:
+                self._transaction.scopes.follow(instance_state(entity))
+        return stored
+
+    async def _write(self, statements: list[Bound]) -> dict[str, Row]:
+        """Execute the statements, and return their rows by id."""
+        results = [await self._transaction.fetch_all(*statement) for statement in statements]
+        return {row[0]: row for rows in results for row in self._model.read(rows)}
+
+    async def _find(self, by: Names, keys: list[dict[str, Any]]) -> dict[int, Row]:
+        """Return the stored rows by the index of their key."""
+        model = self._model
+        groups = defaultdict[tuple[bool, ...], list[int]](list)
+        for number, key in enumerate(keys):
+            groups[tuple(value is None for value in key.values())].append(number)
+        queries = [(array_writes.find(model, by, [keys[n] for n in numbers]), numbers) for numbers in groups.values()]
+        if len({(*key.values(),) for key in keys}) < len(keys):
+            raise preparer_of(model).duplicate_key(by)
+        found: dict[int, Row] = {}
+        for query, numbers in queries:
+            found |= {numbers[row[-1]]: row for row in model.read(await self._transaction.fetch_all(*query))}
+        return found
+
+    def _fill(self, entities: list[M], rows: list[Row], found: Container[int] = ()) -> None:
+        if self._transaction.needs_begin:  # Otherwise, the write has committed.
+            for number, state in enumerate(map(instance_state, entities)):
+                self._transaction.scopes.note_joining(state, is_inserted=number not in found)
+        array_writes.fill(self._model, entities, rows)
+
+    def _has_session(self) -> bool:
+        return self._transaction.is_callers or self._transaction.session is not None
