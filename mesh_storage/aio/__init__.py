@@ -22,7 +22,7 @@ from mesh_storage.aio._cache.repositories import (
 from mesh_storage.aio._changes.mirror import AsyncMirror
 from mesh_storage.aio._concurrency.blocking_calls import AsyncOpening
 from mesh_storage.aio._leases.lease import AsyncLease
-from mesh_storage.aio._queue.delivery_queue import AsyncDeliveryIterator
+from mesh_storage.aio._queue.claims import AsyncDeliveryIterator
 from mesh_storage.aio.storage import AsyncMeshStorage
 from mesh_storage.aio.storage_view import AsyncStorageView
 from mesh_storage.aio.unit_of_work import AsyncUnitOfWork

@@ -1,7 +1,7 @@
 """The `mesh-storage` command: its entry point, argument parser, commands and output.
 
 Slow imports are deferred until a command runs, so that `--help` and `--version` return quickly. The commands are
-implemented in the `commands` module and in the `data` package.
+implemented in `backup_commands.py`, `schema_commands.py`, `server_commands.py` and `data/`.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ def _run_command(options: argparse.Namespace) -> int:
     gc.disable()  # The imports create no garbage, but would trigger several full collections.
     try:
         from mesh_storage.cli import commands
+        from mesh_storage.cli.server_commands import exit_of
         from mesh_storage.errors import MeshStorageError
     finally:
         gc.enable()
@@ -49,7 +50,7 @@ def _run_command(options: argparse.Namespace) -> int:
     try:
         status, fields, text = commands.run(options)
     except MeshStorageError as error:
-        return _fail(options, commands.exit_of(error), type(error).__name__, str(error))
+        return _fail(options, exit_of(error), type(error).__name__, str(error))
     if (output := json.dumps(fields) if options.json else text) is not None:
         show(output)
     return status

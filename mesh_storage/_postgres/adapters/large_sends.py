@@ -26,8 +26,8 @@ from psycopg.abc import Buffer, PQGen
 from psycopg.pq.abc import PGconn
 from psycopg.waiting import WAIT_W, Ready
 
-from mesh_storage._postgres.connect.multihost import in_thread
 from mesh_storage._util.platforms import LIBPQ_SPLITS_WRITES
+from mesh_storage._util.threads import in_thread
 
 T = TypeVar("T")
 

@@ -13,9 +13,9 @@ from weakref import WeakMethod
 
 from sqlalchemy.orm import Session
 
-from mesh_storage._postgres.connect.multihost import in_thread
 from mesh_storage._util import clock
 from mesh_storage._util.platforms import LOCKS_IGNORE_SIGNALS
+from mesh_storage._util.threads import in_thread
 
 P = ParamSpec("P")
 S = TypeVar("S")

@@ -16,10 +16,10 @@ from psycopg.pq import PollingStatus
 from psycopg.pq.abc import PGcancelConn, PGconn
 
 from mesh_storage._postgres.connect import session_settings
-from mesh_storage._postgres.connect.multihost import in_thread
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import connection_refused
 from mesh_storage._util import clock, platforms
+from mesh_storage._util.threads import in_thread
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
 

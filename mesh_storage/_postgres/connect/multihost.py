@@ -19,9 +19,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg import pq
@@ -32,8 +31,7 @@ from mesh_storage._postgres.connect import libpq_env, passwords
 from mesh_storage._postgres.connect.conninfo import PER_HOST, split_hosts
 from mesh_storage._postgres.error_translation import is_connection_limit
 from mesh_storage._util import clock, platforms
-
-T = TypeVar("T")
+from mesh_storage._util.threads import in_thread
 
 _MIN_WAIT_S = 0.25
 """Minimum time in seconds to wait for an address to respond.
@@ -98,25 +96,6 @@ def abandon(future: Future[PGconn]) -> None:
     """Stop waiting for a connection, and close it if it has already been established."""
     if not future.cancel() and not future.cancelled() and future.exception() is None:
         future.result().finish()
-
-
-def in_thread(work: Callable[[], T], name: str = "mesh_storage connect") -> Future[T]:
-    """Run a function in a new thread with the caller's context variables, and return a future for the result.
-
-    The function keeps running even if the caller stops waiting.
-    """
-    future = Future[T]()
-    # Mark the future as running, so that a canceled waiter cannot cancel the future.
-    future.set_running_or_notify_cancel()
-
-    def call() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - re-raised by the future
-            future.set_exception(error)
-
-    threading.Thread(target=copy_context().run, args=[call], name=name, daemon=True).start()
-    return future
 
 
 class _Attempt:

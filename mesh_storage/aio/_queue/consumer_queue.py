@@ -16,7 +16,7 @@ from mesh_storage._queue.sql import settle as settle_sql
 from mesh_storage._queue.types import Delivery, by_receiver, get_message_id
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import is_single_server, load_shard_map
-from mesh_storage.aio._queue.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.aio._queue.claims import AsyncDeliveryClaims
 
 _SUSPECT_FROM = 3
 """The attempt number from which `consume` suspects a delivery with an expired lease of crashing its workers.
@@ -25,7 +25,7 @@ A delivery with an expired lease is also suspected on its last attempt.
 """
 
 
-class AsyncConsumerQueue(AsyncDeliveryQueue):
+class AsyncConsumerQueue(AsyncDeliveryClaims):
     """Operations on the deliveries that a consumer claims.
 
     If the worker dies, only a delivery that has its own running handler uses up an attempt. A message that crashes its

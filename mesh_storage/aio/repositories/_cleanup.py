@@ -19,11 +19,11 @@ from mesh_storage._queue.sql import delete as delete_sql
 from mesh_storage._queue.sql import outcomes
 from mesh_storage._queue.sql.delete import PURGE
 from mesh_storage._raft import sql as raft_sql
-from mesh_storage.aio._queue.delivery_queue import AsyncDeliveryQueue
+from mesh_storage.aio._queue.claims import AsyncDeliveryClaims
 from mesh_storage.aio.repositories.changes import fit_to_role
 
 
-class AsyncMaintenance(AsyncDeliveryQueue):
+class AsyncMaintenance(AsyncDeliveryClaims):
     """The steps of retention. Each statement reads and deletes up to `retention_sql.STEP` rows of each kind."""
 
     async def remove_compacted(self) -> bool:
@@ -119,7 +119,7 @@ class AsyncMaintenance(AsyncDeliveryQueue):
         return bool(await self._fetch_value(maintenance_sql.MAY_HIDE_ROWS))
 
 
-class AsyncNodeCleanup(AsyncDeliveryQueue):
+class AsyncNodeCleanup(AsyncDeliveryClaims):
     """The steps before and after a repository deletes nodes or meshes."""
 
     async def lock(self, cascade: CascadeLocks, rows: Sequence[Sequence[Any]]) -> set[str]:

@@ -1,0 +1,171 @@
+"""List and count deliveries and their outcomes, and redrive dead letters."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable
+from functools import partial
+from itertools import starmap
+
+from mesh_storage._call_modes import autocommits, reads
+from mesh_storage._mapping import validation
+from mesh_storage._mapping.pagination import Page, Position
+from mesh_storage._postgres.statement import Row, Statement
+from mesh_storage._queue.sql import backlog as backlog_sql
+from mesh_storage._queue.sql import claim as claim_sql
+from mesh_storage._queue.sql import outcomes
+from mesh_storage._queue.sql.outcomes import Result
+from mesh_storage._queue.sql.store import CREATED_AT
+from mesh_storage._queue.types import Backlog, Delivery, State, check_receiver
+from mesh_storage.aio._citus.shards import is_single_server
+from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator
+from mesh_storage.aio._queue.claims import add_messages
+from mesh_storage.models import Message
+
+
+class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
+    """The operations with which an operator inspects the queue and requeues dead letters."""
+
+    _statements = claim_sql.MESSAGES
+
+    @reads
+    async def deliveries(
+        self,
+        receiver: str | None = None,
+        *,
+        state: State | None = None,
+        newest_first: bool = False,
+        after: str | None = None,
+        limit: int = 100,
+    ) -> Page[Delivery]:
+        """Return a page of unacknowledged deliveries, in the order in which they were sent.
+
+        Args:
+            receiver: The receiver whose deliveries to list, or None for all receivers.
+            state: List only deliveries in this state: `due`, `delayed`, `leased`, `waiting` (for an earlier delivery
+                with the same key) or `dead`.
+            newest_first: Whether to list the most recently sent deliveries first.
+            after: The cursor from a previous page with the same sort order.
+            limit: The maximum number of deliveries to return, up to 10,000.
+
+        Raises:
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        begin = backlog_sql.check_listing(state, newest_first=newest_first)
+        build = partial(backlog_sql.list_open, state, of_one=receiver is not None, newest_first=newest_first)
+        return await self._in_order(build, receiver, begin, backlog_sql.read_open).page(after, limit)
+
+    @reads
+    async def dead(self, receiver: str | None = None, *, after: str | None = None, limit: int = 100) -> Page[Delivery]:
+        """Return one page of up to `limit` (at most 10,000) dead deliveries, ordered by receiver and send order."""
+        return await self._paginate_dead(receiver).page(after, limit)
+
+    @reads
+    def stream_dead(self, receiver: str | None = None, *, batch_size: int = 1000) -> AsyncGenerator[Delivery, None]:
+        """Yield all deliveries that `dead` lists, with at most `batch_size` in memory."""
+        return self._paginate_dead(receiver).stream(batch_size)
+
+    @reads
+    async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
+        """Return one page of a message's outcomes, for up to `limit` (at most 10,000) receivers in name order.
+
+        Names are compared by code point, whatever the database's collation is.
+        To cover all receivers, use `stream_results` or `count_results`. Cancelled deliveries and deliveries that were
+        acknowledged without a result are not listed. The page is empty if the message was deleted.
+        """
+        return await self._paginate_results(message_id).page(after, limit)
+
+    @reads
+    def stream_results(self, message_id: str, *, batch_size: int = 1000) -> AsyncGenerator[Result, None]:
+        """Yield all outcomes that `results` lists, with at most `batch_size` in memory."""
+        return self._paginate_results(message_id).stream(batch_size)
+
+    @reads
+    async def count_results(self, message_id: str) -> Counter[str]:
+        """Count the receivers that `results` lists by their `Result.state`, on the server."""
+        message_id = self._statements.check_key.one(message_id)
+        stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
+        if stored is None:
+            return Counter()
+        (stored_at,) = stored
+        parameters = {"message_id": message_id, "stored_at": stored_at}
+        statement = outcomes.COUNT
+        if not await is_single_server(self._transaction):
+            ((receivers, states),) = await self._transaction.fetch_all(outcomes.OPEN_STATES, parameters)
+            parameters.update(receiver=receivers or [], state=states or [])
+            statement = outcomes.COUNT_GIVEN
+        return Counter(dict(await self._transaction.fetch_all(statement, parameters)))
+
+    @autocommits
+    async def redrive(self, receiver: str, ids: Iterable[str] | None = None) -> int:
+        """Requeue a receiver's dead-lettered deliveries with their attempts reset, and return how many were requeued.
+
+        If `ids` is given, only the deliveries of those messages are requeued.
+        """
+        parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
+        self._transaction.wake_receivers([receiver])
+        if ids is None:
+            return int(await self._fetch_value(backlog_sql.REDRIVE_ALL, **parameters))
+        parameters["id"] = self._statements.check_key.column(validation.many("ids", ids))
+        return int(await self._fetch_value(backlog_sql.REDRIVE, **parameters))
+
+    @reads
+    async def backlog(self, receiver: str | None = None) -> Backlog:
+        """Count the unacknowledged deliveries of one receiver, or of all receivers."""
+        parameters = {} if receiver is None else {"receiver": check_receiver("receiver", receiver)}
+        (row,) = await self._transaction.fetch_all(
+            backlog_sql.BACKLOG_OF_ALL if receiver is None else backlog_sql.BACKLOG, parameters
+        )
+        return backlog_sql.read_backlog(row)
+
+    def _paginate_results(self, message_id: str) -> AsyncPaginator[Result]:
+        message_id = self._statements.check_key.one(message_id)
+
+        async def fetch(position: Position | None, number: int) -> list[Row]:
+            stored = await self._transaction.fetch_one(CREATED_AT, {"id": message_id})
+            if stored is None:
+                return []
+            (stored_at,) = stored
+            (after,) = position or ("",)
+            parameters = {"message_id": message_id, "after": after, "limit": number}
+            # Query the unsettled deliveries before the settled deliveries. In the opposite order, both queries would
+            # miss a delivery that is settled between them.
+            rows = await self._transaction.fetch_all(outcomes.OPEN, parameters)
+            rows += await self._transaction.fetch_all(outcomes.SETTLED, {**parameters, "stored_at": stored_at})
+            latest = {receiver: (receiver, *outcome) for receiver, *outcome in rows}
+            return sorted(latest.values())[:number]
+
+        return AsyncPaginator(fetch, lambda rows: starmap(Result, rows))
+
+    def _paginate_dead(self, receiver: str | None) -> AsyncPaginator[Delivery]:
+        build = partial(backlog_sql.list_dead, of_one=receiver is not None)
+        return self._in_order(build, receiver, 0, claim_sql.read_delivery)
+
+    def _in_order(
+        self, build: Callable[..., Statement], receiver: str | None, begin: int, read: Callable[[Row], Delivery]
+    ) -> AsyncPaginator[Delivery]:
+        """Return a paginator that starts after sequence number `begin` and skips deliveries of deleted messages."""
+        if receiver is not None:
+            check_receiver("receiver", receiver)
+
+        async def fetch(position: Position | None, number: int) -> list[Row]:
+            name, seq = ("", begin) if position is None else position
+            listed: list[Row] = []
+            omits_orphans = False
+            while (remaining := number - len(listed)) > 0:
+                parameters = {"receiver": receiver or name, "seq": seq, "limit": remaining}
+                rows = await self._transaction.fetch_all(build(omits_orphans=omits_orphans), parameters)
+                if lacking := claim_sql.missing_message_ids(rows):
+                    rows = await add_messages(self._writer, rows, lacking)
+                listed += filter(claim_sql.has_message, rows)
+                if len(rows) < remaining:
+                    break
+                name, seq = claim_sql.read_position(rows[-1])
+                # Some deliveries were dropped from the page because their messages no longer exist. Many more such
+                # deliveries may follow, so let the server filter them out from now on. A distributed database does not
+                # support that filter.
+                if len(listed) < number:
+                    omits_orphans = await is_single_server(self._transaction)
+            return listed
+
+        return AsyncPaginator(fetch, lambda rows: map(read, rows), claim_sql.read_position, (str, int))

@@ -1,0 +1,331 @@
+"""Settle claimed deliveries: acknowledge, requeue, extend and dead-letter them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import Any
+
+from mesh_storage._call_modes import autocommits_if, settles_one
+from mesh_storage._mapping import validation
+from mesh_storage._postgres.statement import Row
+from mesh_storage._queue.handlers import CURRENT_CALL, identify_lease
+from mesh_storage._queue.sql import ack as ack_sql
+from mesh_storage._queue.sql import claim as claim_sql
+from mesh_storage._queue.sql import outcomes
+from mesh_storage._queue.sql import settle as settle_sql
+from mesh_storage._queue.sql.common import ByReceivers
+from mesh_storage._queue.types import (
+    Claims,
+    Delivery,
+    by_receiver,
+    check_delay,
+    check_lease,
+    check_reason,
+    check_receiver,
+    get_message_id,
+)
+from mesh_storage._util.arguments import Duration
+from mesh_storage._util.backoff import with_jitter
+from mesh_storage.aio._citus.writers import T
+from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository
+from mesh_storage.errors import ConflictError
+from mesh_storage.models import Message
+from mesh_storage.models.runtime import CLAIMED_ROW
+
+
+class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
+    """The operations that end or extend the lease of a delivery."""
+
+    _statements = claim_sql.MESSAGES
+
+    @autocommits_if(settles_one)
+    async def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
+        """Acknowledge deliveries as processed.
+
+        Call this in the same unit of work as the deliveries' effects, so that the effects are committed only once.
+        Returns False if nothing changed, for example when the same result is acknowledged a second time. In that case,
+        do not apply the effects again.
+
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+            result: A result of up to 256 MiB, which `results` returns. If a result is given, repeating the
+                acknowledgment with the same result does not raise an error.
+
+        Raises:
+            ConflictError: A lease expired or another worker claimed the delivery, a delivery does not belong to
+                `receiver`, or a delivery was acknowledged with a different result. The unit of work must be rolled
+                back.
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        checked_result = None if result is None else validation.content("result", result)
+        groups = await self._group_for_statement(deliveries, receiver)
+        has_changed = False
+        if checked_result is not None:
+            match groups:
+                case [[delivery]] if delivery.key is None:
+                    return await self._acknowledge_with_result(delivery, checked_result)
+                case _:
+                    self._transaction.require_transaction()
+        for group in groups:
+            held = await self._acknowledge(group)
+            has_changed = has_changed or bool(held)
+            self._check_settled(
+                held if checked_result is None else await self._record_results(held, group, checked_result), group
+            )
+        return has_changed
+
+    @autocommits_if(settles_one)
+    async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
+        """Requeue deliveries, so that they are delivered again after a delay.
+
+        By default, the delay is 1 s after the first attempt and doubles with each further attempt, up to 5 minutes.
+        Random jitter then shortens the default delay by up to half.
+
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            delay: The time until the deliveries are due again.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
+        Raises:
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        fixed = None if delay is None else check_delay(delay)
+        for group in await self._group_for_statement(deliveries, receiver):
+            if fixed is None:
+                await self._settle(settle_sql.retry, group, share=[with_jitter(1.0) for _ in group])
+            else:
+                if not fixed:
+                    self._transaction.wake_receivers(delivery.receiver for delivery in group)
+                await self._settle(settle_sql.nack, group, delay=fixed)
+
+    @autocommits_if(settles_one)
+    async def extend(self, deliveries: Claims, lease: Duration, *, receiver: str | None = None) -> list[Delivery]:
+        """Extend the leases to `lease` from now, and return the deliveries with their new `leased_until`.
+
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            lease: The new duration of the leases, counted from now.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
+        Raises:
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        extended: list[Delivery] = []
+        for group in await self._group_for_statement(deliveries, receiver):
+            await self._count_batch_attempts(group)
+            rows = await self._on_leases(settle_sql.extend, group, lease=check_lease(lease))
+            self._check_held(rows, group)
+            stored = {(name, message_id, token): rest for name, message_id, token, *rest in rows}
+            for delivery in await self._load_messages(group):
+                attempts, end, key = stored[delivery.receiver, get_message_id(delivery), delivery.token]
+                extended.append(replace(delivery, attempts=attempts, leased_until=end, key=key, state="leased"))
+        return extended
+
+    @autocommits_if(settles_one)
+    async def bury(self, deliveries: Claims, reason: str, *, receiver: str | None = None) -> None:
+        """Dead-letter the deliveries, recording `reason` (at most 10,000 characters).
+
+        A dead delivery continues to block later messages with the same receiver and key.
+
+        Args:
+            deliveries: One or several deliveries, or their receipts.
+            reason: The explanation that `dead` and `results` return.
+            receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
+
+        Raises:
+            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
+            InvalidInputError: An argument is invalid. The error names the argument.
+        """
+        for group in await self._group_for_statement(deliveries, receiver):
+            await self._settle(settle_sql.bury, group, reason=check_reason(reason))
+
+    async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
+        return (await self._load_writer()).bind_receivers(receivers)
+
+    async def _combine(self, groups: list[list[T]]) -> list[list[T]]:
+        """Combine one list for each receiver into one list for each statement."""
+        return (await self._load_writer()).combine(groups) if len(groups) > 1 else groups
+
+    async def _group_for_statement(self, deliveries: Claims, receiver: str | None = None) -> list[list[Delivery]]:
+        """Group deliveries for settling: one group on a single server, or one per receiver in a distributed database.
+
+        Raises:
+            ConflictError: `receiver` is given, and a delivery does not belong to it.
+        """
+        grouped = by_receiver(deliveries)
+        if receiver is not None and grouped.keys() - {check_receiver("receiver", receiver)}:
+            problem = f"receiver {receiver!r} cannot settle another receiver's delivery"
+            raise self._transaction.fail(ConflictError(f"{problem}; pass only receipts from its own claims"))
+        return await self._combine([*grouped.values()])
+
+    async def _acknowledge(self, group: list[Delivery]) -> list[Row]:
+        """Remove the deliveries whose leases are still held, and return their receivers and message ids.
+
+        Deliveries without an ordering key are removed by a cheaper statement, which skips any row that turns out to
+        have a key. The cheaper statement is not used for a batch that contains receipts, because a receipt does not
+        reveal its ordering key. For deliveries with a key, that statement would take locks in the wrong order
+        (deliveries before ordering groups).
+        """
+        held: list[Row] = []
+        if len(group) == 1 and group[0].key is None:
+            if await self._transaction.execute(ack_sql.ACK_ONE, settle_sql.lease(group[0])):
+                return [(group[0].receiver, get_message_id(group[0]))]
+        elif all(delivery.key is None and delivery.message.to_node for delivery in group):
+            held = await self._on_leases(ack_sql.ack_unkeyed, group)
+        if len(held) < len(group):
+            held += await self._acknowledge_keyed(group)
+        return held
+
+    async def _acknowledge_keyed(self, group: list[Delivery]) -> list[Row]:
+        # Use a transaction, so that each ordering group stays locked until its next delivery has been unblocked.
+        self._transaction.require_transaction()
+        held = await self._on_leases(ack_sql.ack, group)
+        await self._advance(settle_sql.heads(held))
+        return held
+
+    async def _acknowledge_with_result(self, delivery: Delivery, result: bytes) -> bool:
+        """Acknowledge one delivery like `ack`, which is cheaper unless it has an ordering key or a lost lease."""
+        if self._transaction.options.timeout is not None:  # A call that times out must know that it changed nothing.
+            self._transaction.require_transaction()
+        writer = await self._load_writer()
+        held = answered = await writer.acknowledge_with_result(delivery, result)
+        if not held:
+            held = await self._acknowledge_keyed([delivery])
+            answered = await self._record_results(held, [delivery], result)
+        self._check_settled(answered, [delivery])
+        return bool(held)
+
+    async def _record_results(self, held: list[Row], group: list[Delivery], result: bytes) -> list[Row]:
+        """Store `result` for the deliveries that were just acknowledged.
+
+        Returns those deliveries, plus any that had already been acknowledged with the same result.
+        """
+        names = {(receiver, message_id) for receiver, message_id, *_ in held}
+        # The caller may pass two claims of the same delivery, if the delivery was claimed again after its lease
+        # expired. Only the newer claim can still be valid, so the result is recorded for the newer claim.
+        latest = {(delivery.receiver, get_message_id(delivery)): delivery for delivery in group}
+        if kept := [delivery for name, delivery in latest.items() if name in names]:
+            await self._writer.record_results(kept, result)
+        if len(held) == len(group):
+            return held
+        before = await self._on_leases(outcomes.select_answered, group, result=result)
+        for receiver, message_id, is_same in before:
+            if not is_same:
+                error = ConflictError(f"message {message_id!r} to {receiver!r} was acknowledged with another result")
+                raise self._transaction.fail(error)
+        return before
+
+    async def _load_messages(self, group: list[Delivery]) -> list[Delivery]:
+        """Return the deliveries with their messages loaded, because a receipt does not contain the message."""
+        lacking = sorted({get_message_id(delivery) for delivery in group if not delivery.message.to_node})
+        rows = await self._writer.fetch_messages(lacking, {delivery.receiver for delivery in group}) if lacking else []
+        messages = list(claim_sql.MESSAGES.load.many([row[1:] for row in rows]))
+        for message, row in zip(messages, rows, strict=True):
+            setattr(message, CLAIMED_ROW, row[1:])
+        stored = {message.id: message for message in messages} | {
+            (message.id, message.to_node): message for message in messages
+        }
+        return [
+            replace(
+                delivery,
+                message=stored.get((get_message_id(delivery), delivery.receiver))
+                or stored.get(get_message_id(delivery), delivery.message),
+            )
+            for delivery in group
+        ]
+
+    async def _ack_current_deliveries(self, ids: list[str] | None, receivers: Collection[str] = ()) -> int:
+        """Acknowledge the deliveries that the consumer is handling, if the caller is about to delete or cancel them.
+
+        The acknowledgment verifies that the consumer still holds the leases.
+        """
+        call = CURRENT_CALL.get(self._transaction)
+        if call is None:
+            return 0
+        wanted = None if ids is None else set(ids)
+        current = [
+            delivery
+            for delivery in call.unsettled.values()
+            if (wanted is None or get_message_id(delivery) in wanted)
+            and (not receivers or delivery.receiver in receivers)
+        ]
+        if current:
+            await self.ack(current)
+        return len(current)
+
+    async def _follow(self, heads: list[Any]) -> None:
+        """Unblock the next delivery in each ordering group whose first delivery was removed."""
+        receivers, keys, numbers = heads
+        if receivers is not None:
+            await self._advance(list(zip(receivers, keys, numbers, strict=True)))
+
+    async def _advance(self, heads: list[tuple[str, str, int]]) -> None:
+        """Unblock the next delivery in each ordering group whose first delivery was removed.
+
+        The caller must have locked the ordering groups.
+        """
+        for group in await self._combine(split_by_receiver(heads)):
+            receivers, keys, numbers = map(list, zip(*group, strict=True))
+            many_receivers = receivers[0] != receivers[-1]
+            parameters = {"receiver": receivers if many_receivers else receivers[0], "key": keys, "seq": numbers}
+            emptied = await self._transaction.execute(settle_sql.advance(many_receivers=many_receivers), parameters)
+            if emptied < len(group):
+                self._transaction.wake_receivers(receivers)
+
+    async def _on_leases(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
+        """Run the single-receiver or the multi-receiver variant of a statement on the leased deliveries in `group`."""
+        statement = build(many_receivers=settle_sql.has_many_receivers(group))
+        return await self._transaction.fetch_all(statement, {**settle_sql.leases(group), **parameters})
+
+    async def _settle(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> None:
+        await self._count_batch_attempts(group)
+        self._check_settled(await self._on_leases(build, group, **parameters), group)
+
+    async def _count_batch_attempts(self, group: list[Delivery]) -> None:
+        """Store the attempt counts of those deliveries in `group` that a handler received in a batch."""
+        call = CURRENT_CALL.get(self._transaction)
+        if call is None or call.is_counted:
+            return
+        if own := [call.unsettled[lease] for lease in map(identify_lease, group) if lease in call.unsettled]:
+            await self._on_leases(settle_sql.count_attempts, own, attempts=[delivery.attempts for delivery in own])
+
+    def _check_settled(self, held: list[Row], group: list[Delivery]) -> None:
+        """Raise if any lease was lost.
+
+        Also record which of the deliveries that the consumer is handling have been settled.
+        """
+        self._check_held(held, group)
+        if (call := CURRENT_CALL.get(self._transaction)) is not None:
+            unsettled = call.unsettled
+            settled = {lease: unsettled.pop(lease) for lease in map(identify_lease, group) if lease in unsettled}
+            self._transaction.scopes.on_rollback(partial(unsettled.update, settled))
+
+    def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
+        """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""
+        if len(held) < len(group):
+            names = {(receiver, message_id) for receiver, message_id, *_ in held}
+            lost = next(
+                (delivery for delivery in group if (delivery.receiver, get_message_id(delivery)) not in names), group[0]
+            )
+            number = len(group) - len(held)
+            described = f"message {get_message_id(lost)!r} to {lost.receiver!r}"
+            if number > 1:
+                described += f" and {number - 1} more"
+            raise self._transaction.fail(
+                ConflictError(
+                    f"{number} of {len(group)} leases are not held ({described}): the leases expired, another worker "
+                    "claimed the deliveries, or the deliveries were settled, cancelled, or deleted with their "
+                    "messages"
+                )
+            )
+
+
+def split_by_receiver(rows: Iterable[Row]) -> list[list[Row]]:
+    return [[*group] for _, group in groupby(sorted(rows), itemgetter(0))]
