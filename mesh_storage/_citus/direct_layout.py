@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from mesh_storage._citus.shard_map import Shard, ShardMap
 from mesh_storage._postgres.statement import Row, Statement, Step
-from mesh_storage._queue.due_polls import build_poll
 from mesh_storage.errors import ConfigurationError
 
 TESTED_MAJOR_VERSIONS = ("13", "14")
@@ -119,13 +118,13 @@ class DirectLayout:
             "shards": [shard_id for shard_id, own in by_id.items() for _ in own],
         }
 
-    def build_poll(self, worker: int) -> Statement:
-        """Return the poll of a worker's deliveries. It needs no guard, because it only tells callers when to claim."""
+    def list_delivery_shards(self, worker: int) -> list[tuple[str, int, int]]:
+        """Return the table, the lowest hash and the highest hash of each of a worker's shards of the deliveries."""
         shards = [shard for shard in self.shard_map.receivers.shards if shard.worker == worker]
         if not shards:
             raise MissingShardError
         groups = [self._find_group(shard, "mesh_deliveries") for shard in shards]
-        return _build_poll(*((group.tables["mesh_deliveries"], group.lowest, group.highest) for group in groups))
+        return [(group.tables["mesh_deliveries"], group.lowest, group.highest) for group in groups]
 
     def _find_group(self, shard: Shard, *tables: str) -> _ShardGroup:
         group = self._groups.get(shard.id)
@@ -138,10 +137,3 @@ class DirectLayout:
 @lru_cache(maxsize=2**14)
 def _convert(statement: Statement, *tables: tuple[str, str]) -> Statement:
     return statement.with_tables(dict(tables))
-
-
-@lru_cache(maxsize=256)
-def _build_poll(*shards: tuple[str, int, int]) -> Statement:
-    return build_poll(
-        {table.replace(":", r"\:"): f"hashtext(name) BETWEEN {low} AND {high}" for table, low, high in shards}
-    )

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
 from typing import Generic, TypeVar
@@ -210,3 +211,12 @@ class PollBudget(Generic[T]):
         for caller in callers:
             self.discard(caller)
         return callers
+
+
+@lru_cache(maxsize=256)
+def build_shard_poll(*shards: tuple[str, int, int]) -> Statement:
+    """Return the poll of a Citus worker's shards. It needs no guard, because it only tells callers when to claim."""
+    # A connection recognizes a prepared statement by its identity, so the statement is cached.
+    return build_poll(
+        {table.replace(":", r"\:"): f"hashtext(name) BETWEEN {low} AND {high}" for table, low, high in shards}
+    )

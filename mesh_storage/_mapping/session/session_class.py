@@ -17,7 +17,7 @@ from mesh_storage.errors import ConfigurationError, InvalidInputError
 if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
-S = TypeVar("S", bound=Session)
+S = TypeVar("S")
 SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
 """A subclass of `Session` or `AsyncSession`, a `sessionmaker` or an `async_sessionmaker`."""
 

@@ -17,7 +17,7 @@ from mesh_storage._mapping.pagination import MAX_ROWS
 from mesh_storage._postgres.statement import Row
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import track_long_polls
-from mesh_storage._queue.due_polls import HINT, MAX_NAMES, POLL, SCOPE, ChecksumIndex, DueCursor
+from mesh_storage._queue.due_polls import HINT, MAX_NAMES, POLL, SCOPE, ChecksumIndex, DueCursor, build_shard_poll
 from mesh_storage._queue.sql.claim import DUE_BY_RECEIVER
 from mesh_storage._util import clock
 from mesh_storage.aio._citus.shards import load_shard_map
@@ -125,7 +125,8 @@ class AsyncDueQuery:
             async with await link.pool.acquire(_OPTIONS, deadline) as transaction:
                 transaction.connection.deadline = deadline
                 await link.check_connection(transaction)
-                (row,) = await transaction.fetch_all(link.layout.build_poll(worker), self._cursor.parameters(names))
+                poll = build_shard_poll(*link.layout.list_delivery_shards(worker))
+                (row,) = await transaction.fetch_all(poll, self._cursor.parameters(names))
         except (MeshStorageError, MissingShardError) as error:
             link.note_failure(error)
             self._put_back(names)
