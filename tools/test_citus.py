@@ -20,15 +20,15 @@ TESTS = {
     "coordinator": (
         "tests/citus",
         "tests/repositories",
-        "tests/features/messaging",
-        "tests/features/nodes",
-        "tests/features/kv",
+        "tests/queue",
+        "tests/nodes",
+        "tests/kv",
     ),
     # `citus_direct` does not affect units of work, consumers or the coordinator's tables.
     "direct": (
         "tests/citus",
-        "tests/features/messaging/test_rollouts.py",
-        "tests/features/nodes/test_shared_names.py",
+        "tests/queue/test_rollouts.py",
+        "tests/nodes/test_shared_names.py",
     ),
 }
 # The asyncio variants of the repository tests send the same SQL as the sync variants.

@@ -6,7 +6,7 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
 from mesh_storage import Mesh, MeshStorage, Node, Telemetry, schema
 from tests.citus.cluster import message, sql, unique
-from tests.features.nodes.test_shared_names import GIVE_UP_NAME
+from tests.nodes.test_shared_names import GIVE_UP_NAME
 
 
 def add_namesakes(storage):

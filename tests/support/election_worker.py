@@ -1,6 +1,6 @@
 """A process that repeatedly competes for a lease and records when it held the lease.
 
-See tests/features/leases/test_elections.py.
+See tests/leases/test_elections.py.
 
 Times come from CLOCK_MONOTONIC, which all processes on a machine share. Each record means that the process saw `held`
 as true at some point between the record's two times.

@@ -12,9 +12,9 @@ POOLER_MATTERS = (
     "direct/",
     "postgres/",
     "unit_of_work/",
-    "features/leases/",
-    "features/messaging/test_consume",
-    "features/messaging/test_notify",
+    "leases/",
+    "queue/test_consume",
+    "queue/test_notify",
 )
 """The tests of connections, transactions, leases, consumers and batching, which CI also runs behind PgBouncer."""
 TOOLS_IN_CI = ("benchmarks/test_cost.py", "benchmarks/test_equal_work.py", "tools/test_private_apis.py")

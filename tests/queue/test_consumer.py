@@ -106,7 +106,7 @@ def test_slow_unit_of_work_warning_reports_caller_location_for_handlers(
         caplog.clear()
         storage.consume("b", handle, stop=stop)
     places = {str(vars(record).get("opened_at", __file__)) for record in caplog.records}
-    assert all(place.startswith(str(Path(__file__).parents[2])) for place in places)
+    assert all(place.startswith(str(Path(__file__).parents[1])) for place in places)
 
 
 @pytest.mark.timing

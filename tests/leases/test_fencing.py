@@ -12,14 +12,7 @@ import psycopg
 import pytest
 from sqlalchemy import literal, text
 
-from mesh_storage import (
-    ConflictError,
-    InvalidInputError,
-    MeshStorage,
-    MeshStorageError,
-    Node,
-    UnitOfWork,
-)
+from mesh_storage import ConflictError, InvalidInputError, MeshStorage, MeshStorageError, Node, UnitOfWork
 from tests.support import both_apis, reusable_database
 from tests.support.both_apis import Open
 from tests.support.helpers import HOUR, Raw, at_commit, refused

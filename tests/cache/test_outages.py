@@ -15,14 +15,14 @@ import pytest
 
 from mesh_storage import Cached, Mesh, MeshStorage, Message, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
-from tests.features.cache.conftest import NEVER, POLL, put
+from tests.cache.conftest import NEVER, POLL, put
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw
 from tests.support.processes import eventually
 from tests.support.redis_server import PASSWORD, RedisServer, redis_cluster
 from tests.support.tcp_proxy import Relay, relayed
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "caching.md"
+DOCUMENT = Path(__file__).parents[2] / "docs" / "caching.md"
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:

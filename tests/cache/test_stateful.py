@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from mesh_storage import MeshStorage
-from tests.features.cache.conftest import NEVER, entries_of
+from tests.cache.conftest import NEVER, entries_of
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw
 from tests.support.redis_server import RedisServer

@@ -19,7 +19,7 @@ import pytest
 from mesh_storage import Cached, ConfigurationError, MeshStorage, UnitOfWork
 from mesh_storage._cache import change_tracker
 from mesh_storage.testing import Databases
-from tests.features.cache.conftest import LATEST, NEVER, POLL, entries_of, put
+from tests.cache.conftest import LATEST, NEVER, POLL, entries_of, put
 from tests.postgres.replicas.conftest import deployed
 from tests.support.both_apis import Open
 from tests.support.helpers import Raw
