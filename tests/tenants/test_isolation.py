@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import make_url, select, text
 from sqlalchemy.orm import Session, with_loader_criteria
 
-from mesh_storage import CompactedError, MeshStorage, MeshStorageError, Message, Node
+from mesh_storage import CompactedError, ConfigurationError, MeshStorage, MeshStorageError, Message, Node
 from tests.support.helpers import eventually, listening
 from tests.support.pgbouncer import pgbouncer
 from tests.tenants.conftest import RECIPES, TENANT, Invoice, acting_as, set_local
@@ -228,3 +228,15 @@ def test_slow_claim_of_a_session_tenant_does_not_hide_deliveries_from_the_next(o
         for tenant in ("blue", "red"):
             uow.session.execute(text(f"SET LOCAL app.tenant = '{tenant}'"))
             assert len(uow.messages.claim("gw")) == (tenant == "red")
+
+
+def test_policy_violation_names_the_policy(storage):
+    with acting_as("red"), pytest.raises(ConfigurationError, match=r"policy rejects.*unique across tenants") as error:
+        storage.repository(Invoice).add(Invoice(id=3, tenant="blue"))
+    assert "mesh-storage roles" not in str(error.value)
+
+
+def test_missing_privilege_names_the_roles_command(storage, tenant_url, raw):
+    raw.execute(f"REVOKE INSERT ON invoices FROM {make_url(tenant_url).username}")
+    with acting_as("red"), pytest.raises(ConfigurationError, match="mesh-storage roles"):
+        storage.repository(Invoice).add(Invoice(id=3, tenant="red"))

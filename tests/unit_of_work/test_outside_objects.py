@@ -6,9 +6,10 @@ from contextlib import suppress
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy import event, orm
+from sqlalchemy import Integer, Text, event, orm, select
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.ext.mutable import MutableDict
+from sqlalchemy.orm import DeclarativeBase, mapped_column
 
 from mesh_storage import AlreadyExistsError, ConflictError, InvalidInputError, Mesh, Node, Route
 from tests.support.helpers import message, node, undone
@@ -262,3 +263,17 @@ def test_conflict_of_a_commit_names_the_table(storage, raw):
     with pytest.raises(ConflictError, match=r"a row of 'nodes' .* read it"), storage.begin() as uow:
         uow.nodes.get(stored.id).port = 1
         raw.execute("UPDATE nodes SET port = 2")
+
+
+@pytest.mark.parametrize("uses_session", [False, True])
+@pytest.mark.parametrize("declared", [{"_html": None}, {"_html": lambda _: "<p>"}, {"__slots__": ("_html",)}])
+def test_private_attribute_is_not_stored_in_a_deferred_column(uow, declared, uses_session):
+    base = type("Base", (DeclarativeBase,), {})
+    columns = {"id": mapped_column(Integer, primary_key=True), "html": mapped_column(Text, deferred=True)}
+    model = type("Page", (base,), {"__tablename__": "pages", **columns, **declared})
+    base.metadata.create_all(uow.session.connection())
+    page = model(id=1)
+    if not callable(declared.get("_html")):
+        page._html = "not for the database"
+    (uow.session if uses_session else uow.repository(model)).add(page)
+    assert uow.session.scalars(select(model.html)).all() == [None]

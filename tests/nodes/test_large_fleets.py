@@ -1,4 +1,6 @@
-"""Replace linked nodes while a fleet runs. Set FLEET_NODES=5000 for a realistic size."""
+"""Tests that load, add and replace many nodes and routes at once."""
+
+from __future__ import annotations
 
 import asyncio
 import os
@@ -9,14 +11,79 @@ from functools import partial
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from sqlalchemy import ForeignKey, orm
+from sqlalchemy import ForeignKey, orm, text
 
 from mesh_storage import Node, Route, Telemetry
 from mesh_storage.aio import AsyncMeshStorage
-from tests.support.helpers import message
+from mesh_storage.models.base import new_id, new_ids
+from tests.support import sync_api
+from tests.support.helpers import columns_of, message, node, refused, undone
+
+mesh_storage = sync_api.mesh_storage
+
+MANY_NODES = 1000
+
+# Shared fixtures
+unchanged = sync_api.unchanged
+uow = sync_api.uow
 
 SIZE = int(os.environ.get("FLEET_NODES", "400"))
 REPLACED = SIZE // 10
+
+
+def build_nodes(prefix):
+    return [Node(name=f"{prefix}-{number}", ip_address="10.0.0.1") for number in range(MANY_NODES)]
+
+
+@pytest.mark.one_server
+@pytest.mark.parametrize("method", ["add_many", "put_many"])
+def test_foreign_key_check_looks_up_the_id_despite_autovacuum(storage, raw, method):
+    with storage.begin() as uow:
+        getattr(uow.nodes, method)(build_nodes("a"))
+        raw.execute("ANALYZE nodes")  # This counts the new pages, but not their uncommitted rows.
+        plan = uow.session.scalars(text("EXPLAIN SELECT FROM ONLY nodes WHERE node_id = 'x' FOR KEY SHARE")).all()
+    assert "nodes_node_id_hash_idx" in "".join(plan)
+
+
+def test_first_loads_do_not_block_each_other(storage):
+    with storage.begin() as first, storage.begin() as second:
+        first.nodes.add_many(build_nodes("a"))
+        second.nodes.add_many(build_nodes("b"))
+    assert storage.nodes.count() == 2 * MANY_NODES
+
+
+def test_large_add_many_returns_same_objects_as_single_add(uow):
+    single = uow.nodes.add(node("single", port=1))
+    added = uow.nodes.add_many([node(str(n), port=1) for n in range(1500)])
+    varying = {"id": None, "name": None, "row_version": None}
+    assert columns_of(added[-1]) | varying == columns_of(single) | varying
+    assert [columns_of(each) for each in uow.nodes.list()] == [columns_of(each) for each in (single, *added)]
+    added[0].port = 2
+    assert uow.nodes.get(uow.nodes.update(added[0]).id).port == 2
+
+
+def test_rollback_resets_objects_of_large_add_many_to_unsaved_state(uow):
+    nodes = [node(str(n)) for n in range(100)]
+    with undone(uow):
+        first_id = uow.nodes.add_many(nodes)[0].id
+    assert (nodes[0].id, nodes[0].created, nodes[0].row_version) == (first_id, None, None)
+    uow.session.add(nodes[0])
+    assert uow.nodes.count() == 1
+
+
+def test_large_add_many_error_names_invalid_object_and_field(uow):
+    with refused("Node.port", "'700'"):
+        uow.nodes.add_many([node(str(n), port=int(n != 700)) for n in range(1000)])
+    a, b = uow.nodes.add_many([node("a"), node("b")])
+    with refused("Route.target_node_id"):
+        uow.routes.add_many([Route(source_node_id=a.id, target_node_id=b.id if n else a.id) for n in range(100)])
+    assert uow.routes.count() == 0
+
+
+@pytest.mark.parametrize("count", [1, 1024, 1025, 5000])
+def test_new_ids_are_distinct_and_sort_after_earlier_ids(count):
+    ids = [new_id("node"), *new_ids("node", count)]
+    assert (sorted(set(ids)), len(ids), set(map(len, ids))) == (ids, count + 1, {31})
 
 
 class Base(orm.DeclarativeBase):
