@@ -124,7 +124,7 @@ def measure_fleet() -> Iterator[Finding]:
             raise NotMeasuredError("the fleet completed no events")
         return 1e6 / (cpu.client + cpu.server)
 
-    yield _compare(f"Events of a fleet of {_FLEET_NODES:,} nodes", "per CPU second", count_events, rounds=2)
+    yield _compare(f"Events of a fleet of {_FLEET_NODES:,} nodes", "per CPU second", count_events, rounds=3)
 
 
 def measure_capacity() -> Iterator[Finding]:

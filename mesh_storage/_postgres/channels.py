@@ -34,6 +34,8 @@ _OF_LIBRARY_TABLES = {
     for number, aggregate in enumerate(AGGREGATES, start=258)
     if aggregate.watched_since
 }
+HEARTBEATS = frozenset({_OF_LIBRARY_TABLES["mesh_node_state"]})
+"""A heartbeat is a change only if its node was lost, which its writer cannot know. Compare this set by identity."""
 _OF_APP_TABLES = [f"mesh_storage_{number}" for number in range(512, 768)]
 
 _NAME = r'(?:"[^"]*"|[\w$]+)'
@@ -55,8 +57,11 @@ def choose_watch_channels(tables: Iterable[str]) -> Channels:
 @lru_cache(maxsize=512)
 def find_write_channels(sql: str) -> Channels:
     """Return the channels of the tables that a statement writes. A wrong guess only wakes a reader early or late."""
+    writes = _WRITE.findall(sql.lower())
+    if writes == [("insert into", "mesh_node_state")]:
+        return HEARTBEATS
     channels: set[str] = set()
-    for command, name in _WRITE.findall(sql.lower()):
+    for command, name in writes:
         table = name.strip('"')
         if table in _OF_LIBRARY_TABLES or table not in TABLES:
             channels.add(_choose_table_channel(table))

@@ -19,12 +19,13 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import dataclass, field
 from typing import Any
 
 import psycopg
 from psycopg import sql
 
-from mesh_storage._postgres.channels import Channels, build_notification
+from mesh_storage._postgres.channels import HEARTBEATS, NO_CHANNELS, Channels, build_notification
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._util import clock, platforms
@@ -38,6 +39,9 @@ _PAUSE_S = 0.004
 """The time for which a busy thread collects notifications, because each round takes the GIL from the application."""
 _BURST_S = 0.1
 """The pauses that an idle thread may skip."""
+_HEARTBEAT_PAUSE_S = 0.05
+_HEARTBEAT_BURST_S = 2.0
+"""Heartbeats are announced 20 times per second after the first 40. Announcing all cost a fleet 6% to 30% more CPU."""
 _CHECK_S = 5.0
 """The interval at which the connection is tested, because a failover may leave it silent instead of closing it."""
 _FIRST_RETRY_S = 0.05
@@ -55,6 +59,13 @@ class _ForkedError(Exception):
     """Under gevent, the thread is a greenlet that survives a fork. It must leave the parent's sockets alone."""
 
 
+@dataclass(slots=True)
+class _Listener:
+    wake: Wake
+    channels: set[str] = field(default_factory=set[str])
+    patience: float = 0.0
+
+
 class Notifier:
     """Receives the notifications of one storage. No method takes a lock, so finalizers may call them."""
 
@@ -65,6 +76,7 @@ class Notifier:
         self._connect = connect
         self._is_closed = False
         self._has_warned = False
+        self._heartbeat_at = -math.inf
         self._start_empty()
         renew_after_fork(self)
 
@@ -77,7 +89,7 @@ class Notifier:
         self._pid = os.getpid()
         self._pending: set[str] = set()
         self._is_sender = False
-        self._listeners: dict[object, tuple[Wake, set[str]]] = {}
+        self._listeners: dict[object, _Listener] = {}
         self._wanted: set[str] = set()
         self._running = threading.Lock()
         """The holder of this lock owns the connection."""
@@ -87,6 +99,15 @@ class Notifier:
         self._connection: psycopg.Connection[Any] | None = None
         self._backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
 
+    def limit(self, channels: Channels) -> Channels:
+        """Return the channels that a write should notify. Those of frequent heartbeats are left to a later one."""
+        if channels is HEARTBEATS:
+            now = clock.now()
+            if now < self._heartbeat_at:
+                return NO_CHANNELS
+            self._heartbeat_at = max(self._heartbeat_at, now - _HEARTBEAT_BURST_S) + _HEARTBEAT_PAUSE_S
+        return channels
+
     def announce(self, channels: Channels) -> None:
         """Notify channels in the background, for a commit on a server to which no reader listens."""
         if not channels <= self._pending:
@@ -94,12 +115,16 @@ class Notifier:
             self._is_sender = True
             self._wake_thread()
 
-    def listen(self, owner: object, wake: Wake, channels: Channels) -> None:
-        """Add channels to those of `owner`. A `wake` that several owners share is called once for all of them."""
+    def listen(self, owner: object, wake: Wake, channels: Channels, patience: float = 0.0) -> None:
+        """Add channels to those of `owner`. A `wake` that several owners share is called once for all of them.
+
+        `patience` is the time for which the owner lets the thread collect frequent notifications.
+        """
         if (server := self._get_server()) is not None and server.local_parameters is not None:
             return  # A pooler in transaction mode cannot listen.
-        _, own = self._listeners.setdefault(owner, (wake, set()))
-        own |= channels
+        listener = self._listeners.get(owner) or self._listeners.setdefault(owner, _Listener(wake))
+        listener.channels |= channels
+        listener.patience = patience
         if not channels <= self._wanted or self._alarm is None:
             self._wanted |= channels
             self._wake_thread()
@@ -231,7 +256,8 @@ class Notifier:
                 self._has_warned = False
             self._wake_listeners({notification.channel for notification in connection.notifies(timeout=0)})
             self._backoff.reset()
-            resume_at = max(resume_at, clock.now() - _BURST_S) + _PAUSE_S
+            patience = min((listener.patience for listener in self._listeners.copy().values()), default=0.0)
+            resume_at = max(resume_at, clock.now() - _BURST_S) + max(_PAUSE_S, patience)
             if (pause := resume_at - clock.now()) > 0:
                 time.sleep(pause)
             if not process.is_inherited:
@@ -249,7 +275,7 @@ class Notifier:
 
     def _wake_listeners(self, channels: set[str]) -> None:
         listeners = self._listeners.copy().values()
-        for wake in {wake for wake, wanted in listeners if not channels.isdisjoint(wanted)}:
+        for wake in {listener.wake for listener in listeners if not channels.isdisjoint(listener.channels)}:
             with suppress(RuntimeError):  # The listener's event loop is closed.
                 wake(channels)
 

@@ -190,6 +190,16 @@ def test_writes_that_concern_no_reader_do_not_notify(sender, caplog):
     assert [record.getMessage() for record in caplog.records if "notify" in record.getMessage().lower()] == []
 
 
+@pytest.mark.one_server
+def test_frequent_heartbeats_share_their_notifications(sender, caplog):
+    caplog.set_level("DEBUG", "mesh_storage.sql")
+    started = time.monotonic()
+    for _ in range(100):
+        sender.node_states.put("a", {})
+    announced = sum("NOTIFY" in record.getMessage() for record in caplog.records)
+    assert 40 <= announced <= 42 + 20 * (time.monotonic() - started)
+
+
 def test_delayed_and_rolled_back_sends_do_not_notify(sender, overheard):
     sender.messages.send(message(0))
     expected = overheard(1)[0].channel

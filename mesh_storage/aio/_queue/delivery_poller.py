@@ -88,12 +88,12 @@ class AsyncPollSchedule:
         self._events: set[asyncio.Event] = set()
         self._notified_channels: set[str] = set()
 
-    def note_waiter(self, receivers: tuple[str, ...]) -> None:
+    def note_waiter(self, receivers: tuple[str, ...], waiters: int) -> None:
         """Listen for a new wait. Its notification may have arrived since the caller last claimed."""
         if self._notifier is not None:
             channels = choose_receiver_channels(receivers)
             self._wake = self._wake or for_other_threads(self.wake_timers)
-            self._notifier.listen(self, self._wake, channels)
+            self._notifier.listen(self, self._wake, channels, min(INTERVAL_S / 2, waiters * _PAUSE_PER_WAITER_S))
             if not self._notified_channels.isdisjoint(channels):
                 self._notified_channels -= channels
                 self.wake_timers(set())
@@ -212,7 +212,7 @@ class AsyncDeliveryPoller:
                     if self._query.checksums is not None:
                         self._query.checksums.add(name)
                 self._defer_if_unseen(waiter)
-                self._schedule.note_waiter(waiter.receivers)
+                self._schedule.note_waiter(waiter.receivers, len(self._all))
                 if self._task is not None:
                     return
                 self._task = task
