@@ -21,7 +21,7 @@ from benchmarks.cost import baseline as counted_baseline
 from benchmarks.harness.comparison import WARM_UP_CALLS
 from benchmarks.harness.database import durable_database
 from benchmarks.workloads import aio, application_models, bulk, raft, readme_reads, single, versions
-from mesh_storage import MeshStorage, Node
+from mesh_storage import MeshStorage, Node, Settings
 from tests.support.platforms import needs_linux
 
 pytestmark = [needs_linux("the bundled server's log"), pytest.mark.one_server]
@@ -66,6 +66,11 @@ class Work(NamedTuple):
     is_durable: bool
 
 
+@pytest.fixture(autouse=True)
+def without_notifications(monkeypatch):
+    monkeypatch.setenv("MESH_STORAGE_NOTIFY", "false")
+
+
 @pytest.fixture(scope="module")
 def database():
     with durable_database(["log_statement=all"]) as database:
@@ -75,7 +80,9 @@ def database():
             for table in WRITTEN_TABLES:  # The log does not show a setting of the connection.
                 durable = "current_setting('synchronous_commit') = 'on'"
                 connection.execute(f"ALTER TABLE {table} ADD CONSTRAINT is_durable CHECK ({durable})")
-        with MeshStorage.open(database.url) as storage:  # Only new connections have that setting.
+        with MeshStorage.open(
+            settings=Settings(url=database.url, notify=False)
+        ) as storage:  # It needs new connections.
             yield replace(database, storage=storage)
 
 
