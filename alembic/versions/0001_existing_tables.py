@@ -6,9 +6,7 @@ The ID columns are text columns with the same check constraint as the Go service
 
 from contextlib import nullcontext
 
-from alembic import op
-
-from mesh_storage._adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline, op
 from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0001"

@@ -1,7 +1,6 @@
 """Add authentication key columns to `mesh`, and a default for `mesh_messages.timestamp`."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0002"

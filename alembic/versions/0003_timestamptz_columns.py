@@ -4,8 +4,7 @@ When the session time zone is UTC, both types have the same representation, so P
 rewriting the table (see the PostgreSQL 12 release notes).
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0003"

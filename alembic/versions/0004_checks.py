@@ -4,8 +4,7 @@ Existing primary key, unique and foreign key constraints are renamed to the name
 errors.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0004"

@@ -1,7 +1,6 @@
 """Validate the check constraints against existing rows, without blocking reads or writes."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0005"

@@ -5,8 +5,7 @@ legacy Go service's table kept both entries. Revision 0007 moves the stale entri
 that they are not lost.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0006"

@@ -5,8 +5,7 @@ pruned until the updating transaction commits. Updating all rows on a page there
 rows occupy.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0009"

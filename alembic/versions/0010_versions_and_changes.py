@@ -1,7 +1,6 @@
 """Add row versions, expiry times and the change log. Triggers maintain the versions and the log for every writer."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0010"

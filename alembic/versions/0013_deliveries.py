@@ -4,8 +4,7 @@ Every claim writes a new version of a delivery's row, so autovacuum is configure
 delay.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0013"

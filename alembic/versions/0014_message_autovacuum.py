@@ -3,8 +3,7 @@
 Storage parameters that the table owner has already set are not changed.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0014"

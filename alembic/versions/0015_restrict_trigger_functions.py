@@ -1,8 +1,6 @@
 """Let only the owner execute the trigger functions, because they run with the table owner's privileges."""
 
-from alembic import op
-
-from mesh_storage._adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline, op
 from mesh_storage.errors import ConfigurationError
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.table_lookup import AS_IT_IS

@@ -1,7 +1,6 @@
 """Make the triggers also fire for logical replication, and advance any sequence that lags behind the stored values."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0016"

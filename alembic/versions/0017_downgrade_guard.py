@@ -1,7 +1,6 @@
 """Prevent the release whose head revision is 0014 from downgrading a newer schema, on which that release can run."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.models.table_names import VERSION_TABLE
 from mesh_storage.schema.migrations import ops
 

@@ -2,9 +2,7 @@
 
 from functools import partial
 
-from alembic import op
-
-from mesh_storage._adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline, op
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.table_lookup import AS_IT_IS
 from mesh_storage.schema.triggers import app_tables as app_triggers

@@ -4,8 +4,7 @@ The log of the unnamed group ("") remains in `mesh_consensus_log`, so SQL from c
 works.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0019"

@@ -1,7 +1,6 @@
 """Add `mesh_node_state.lost_at`, and triggers that log when a node is marked as lost or comes back."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0021"

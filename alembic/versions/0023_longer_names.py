@@ -5,9 +5,7 @@ while holding the table lock. The constraints are therefore recreated as NOT VAL
 a distributed database the columns are not changed, because Citus cannot change the type of a distribution column.
 """
 
-from alembic import op
-
-from mesh_storage._adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline, op
 from mesh_storage.schema.migrations import legacy_preflight, ops
 
 revision = "0023"

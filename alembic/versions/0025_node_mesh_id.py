@@ -1,7 +1,6 @@
 """Add `nodes.mesh_id` with a NOT VALID foreign key, which the next revision validates for existing rows."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0025"

@@ -1,7 +1,6 @@
 """Index the nodes by mesh. Node names also remain unique across all meshes until revision 0030."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0026"

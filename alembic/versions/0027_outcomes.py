@@ -4,8 +4,7 @@ Outcomes are kept as long as their messages. They are stored in a separate table
 delivery queue, which is vacuumed often.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0027"

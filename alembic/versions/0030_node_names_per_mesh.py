@@ -7,9 +7,7 @@ function of `nodes` starts to delete a state that is stored under a shared name 
 
 # ruff: noqa: S608 - the SQL is built from constants
 
-from alembic import op
-
-from mesh_storage._adapters.alembic import is_offline
+from mesh_storage._adapters.alembic import is_offline, op
 from mesh_storage.errors import ConflictError
 from mesh_storage.schema.migrations import ops
 from mesh_storage.schema.sql_helpers import column

@@ -3,8 +3,7 @@
 The column is not called `labels`, because an application may have added a column with that name.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0033"

@@ -1,7 +1,6 @@
 """Index the nodes that have labels, and validate the check constraint on labels."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0034"

@@ -1,7 +1,6 @@
 """Add the function that tells the long polls of all tenants when to claim, and turn off JIT in a trigger."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0035"

@@ -3,8 +3,7 @@
 Two indexes of `mesh_deliveries` get narrower predicates, which the queries of earlier releases also meet.
 """
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0037"

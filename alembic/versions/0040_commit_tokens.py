@@ -1,7 +1,6 @@
 """Add the tokens by which a client learns whether a commit without a reply was stored."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0040"

@@ -1,7 +1,6 @@
 """Record the receivers of each message, and remove the runtime data of a deleted node for every writer."""
 
-from alembic import op
-
+from mesh_storage._adapters.alembic import op
 from mesh_storage.schema.migrations import ops
 
 revision = "0041"

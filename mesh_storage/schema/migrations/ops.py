@@ -17,9 +17,8 @@ from itertools import chain, cycle, repeat
 from typing import Any
 
 import sqlalchemy.exc
-from alembic import op
 
-from mesh_storage._adapters.alembic import get_options, is_offline
+from mesh_storage._adapters.alembic import get_options, is_offline, op
 from mesh_storage.schema.migrations import frozen_sql, runner
 from mesh_storage.schema.migrations.runner import OLD_TRANSACTION_S, InUseError
 from mesh_storage.schema.privileges.api_roles import close_new_objects_sql
