@@ -177,7 +177,7 @@ from web import app, storage
 logging.basicConfig(filename="web.log")
 ask = TestClient(app).get
 print(ask("/nodes?search=3").text)
-print([each["name"] for each in ask("/nodes", params={"after": ask("/nodes?limit=2").json()["next"]}).json()["nodes"]])
+print(ask("/nodes", params={"after": ask("/nodes?limit=2").json()["next"]}).json()["nodes"])
 print(ask("/nodes?after=nonsense").status_code, ask("/nodes?limit=0").status_code)
 assert ask("/nodes?limit=0").text == ""
 storage.close()
@@ -189,13 +189,15 @@ print(ask("/nodes").status_code)
 @pytest.mark.guarantee(name="manual")
 def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESH_STORAGE_URL", raising=False)
-    deploy, *steps, monitor, web = [block for block in RUNNABLE if block.document == "guide.md"]
+    deploy, *steps, web, backup = [block for block in RUNNABLE if block.document == "guide.md"]
     status, said = run("bash", "-euc", deploy.text, cwd=tmp_path)
     assert status == 0, said
     assert (tmp_path / "data").is_dir()
     with MeshStorage.open(f"embedded:{tmp_path / 'data'}"):  # Keep the server running between the steps.
-        for step in [*steps, monitor, monitor]:  # The monitor must also work after a restart.
+        for step in [*steps, steps[1]]:  # After a restart, the controller must send nothing again.
             assert run("python", save_program(step, tmp_path), cwd=tmp_path) == (0, step.output)
+        status, said = run("bash", "-euc", backup.text, cwd=tmp_path)
+        assert status == 0, said
         save_program(web, tmp_path)
         status, said = run("python", "-W", "ignore", "-c", ASKING, cwd=tmp_path)
     found, *others = said.splitlines()

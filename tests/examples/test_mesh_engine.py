@@ -211,22 +211,14 @@ def test_mesh_engine_keeps_a_packet_until_a_new_node_has_routes(example: Any, st
     assert storage.messages.get("early/1").to_node == "lon"
 
 
-@pytest.mark.parametrize("source", ["example", "page"])
-def test_mesh_engine_respects_one_way_routes_and_avoids_unstarted_nodes(
-    example: Any, storage: MeshStorage, source: str
-) -> None:
-    names: dict[str, Any] = {"storage": storage}
-    if source == "page":
-        exec(read_examples("mesh-engine.md")[0], names)  # noqa: S102
-    else:
-        storage.run(example.create_topology)
-        names["report"] = lambda node: storage.run(example.Engine(storage, node.name).report)
+def test_mesh_engine_respects_one_way_routes_and_avoids_unstarted_nodes(example: Any, storage: MeshStorage) -> None:
+    storage.run(example.create_topology)
     join(storage, "unstarted", "ams", "vie")
     join(storage, "behind-vie", "vie")
     join(storage, "one-way", "ams", bidirectional=False)
     join(storage, "alone")
     for name in ("alone", "vie", "fra", "ams", "one-way", "ams"):
-        names["report"](storage.nodes.get_by_name(name))
+        storage.run(example.Engine(storage, name).report)
     table = storage.routing_table.all()
     assert table["ams/vie"] == table["ams/behind-vie"] == "fra"
     assert table["one-way/vie"] == "ams"

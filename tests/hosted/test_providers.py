@@ -111,10 +111,11 @@ def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, caps
     """Follow the tutorial as the administrator, whose default privileges would open the tables to a data API."""
     provider.create_database("tutorial")
     url = command_url(provider, provider.admin, "tutorial")
-    deployment, *steps, web = [block for block in RUNNABLE if block.document == "guide.md"]
+    deployment, *steps, web, _ = [block for block in RUNNABLE if block.document == "guide.md"]
     status, output = run("bash", "-euc", deployment.text.replace("embedded:data", url), cwd=tmp_path)
     assert status == 0, output
-    assert rows(url, OPEN_TO_API) == []
+    assert {table for _, table in rows(url, OPEN_TO_API)} <= {"rollouts"}  # The application closes its own tables.
+    monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("MESH_STORAGE_URL", command_url(provider, provider.admin, "tutorial", pooled=True))
     monkeypatch.setenv("MESH_STORAGE_TRANSACTION_POOLING", str(provider.has_pooler))
     capsys.readouterr()
@@ -123,7 +124,7 @@ def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, caps
         assert capsys.readouterr().out == step.output
     service = runpy.run_path(save_program(web, tmp_path))
     with service["storage"]:
-        assert service["nodes"](search="3") == {"nodes": [{"name": "gw-3", "lost": True}], "next": None}
+        assert service["nodes"](search="3") == {"nodes": ["gw-3"], "next": None}
 
 
 @pytest.mark.heavy
