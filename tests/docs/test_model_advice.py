@@ -168,6 +168,9 @@ def test_dynamic_relationship_of_a_detached_object_counts_no_rows(storage, playl
 
 
 RELATE_A_DEVICE = """
+from sqlalchemy import ForeignKey
+from sqlalchemy.orm import relationship
+
 class Ticket(Base):
     __tablename__ = "tickets"
 
