@@ -41,7 +41,7 @@ COLLISION_HINT = (
 FOREIGN_REVISION = (
     "the database records {} as its mesh_storage revision, but that is a revision of your application, so the schema "
     "cannot be checked or upgraded. To correct the record and upgrade, keeping all tables and rows, run as their "
-    "owner: mesh-storage repair (see docs/upgrading-older.md#a-revision-in-the-wrong-place)"
+    "owner: mesh-storage repair (see docs/upgrading.md#a-revision-in-the-wrong-place)"
 )
 HIDDEN_TABLES = (
     "row-level security hides all rows of {} from this role, because no policy admits it. For each table, run as its "

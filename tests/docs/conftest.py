@@ -5,7 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tempfile
+from functools import cache
 from pathlib import Path
+
+from tools.archives import extract_commit
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -25,3 +29,12 @@ def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> tuple[int
         timeout=120,
     )
     return done.returncode, done.stdout
+
+
+@cache
+def read_older_notes() -> str:
+    """Return the pages of 0.10.5 to which the upgrade guide refers users of older data."""
+    pages = ["docs/upgrading.md", "docs/upgrading-older.md", "docs/errors.md"]
+    with tempfile.TemporaryDirectory() as directory:
+        extract_commit("2f91fdc", Path(directory), *pages)
+        return "".join((Path(directory) / page).read_text() for page in pages)

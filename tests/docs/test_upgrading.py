@@ -14,7 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, mapped_column
 
 from mesh_storage import InvalidInputError, Mesh, MeshStorage, Message, Node, schema
 from mesh_storage.testing import RouteFactory
-from tests.docs.conftest import DOCS, run
+from tests.docs.conftest import DOCS, read_older_notes, run
 from tests.support.schema_helpers import Connection
 from tools.archives import PREVIOUS_COMMIT, extract_commit
 
@@ -25,7 +25,7 @@ def run_check(connection: Connection, heading: str) -> list[tuple[object, ...]]:
 
 
 def find_statement(heading, number):
-    pages = "".join((DOCS / name).read_text() for name in ("upgrading.md", "upgrading-older.md", "errors.md"))
+    pages = (DOCS / "upgrading.md").read_text() + read_older_notes()
     section = pages.split(f"### {heading}\n")[1]
     return section.split("```text\n")[number].partition("```")[0]
 
@@ -127,7 +127,7 @@ storage.close()
 @pytest.mark.heavy
 def test_resent_copy_belongs_to_the_selected_tenant(tmp_path):
     setup = (DOCS / "tenants.md").read_text().split("```python\n")[1].partition("```")[0]
-    section = (DOCS / "upgrading.md").read_text().split("### Messages whose work was lost\n")[1]
+    section = read_older_notes().split("### Messages whose work was lost\n")[1]
     resend = section.split("```python no-run\n")[1].partition("```")[0]
     command = [sys.executable, "-c", setup + RESEND_FOR_EACH_TENANT, resend]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -15,8 +15,8 @@ import psycopg
 import pytest
 
 from mesh_storage import MeshStorage, Message
-from tests.docs.conftest import run
-from tests.docs.test_documents import BLOCKS
+from tests.docs.conftest import read_older_notes, run
+from tests.docs.test_documents import BLOCKS, parse_blocks
 from tests.support.processes import eventually
 from tests.support.races import waiting
 
@@ -25,7 +25,6 @@ INBOX_WORKERS = ["app.inbox_worker", "app.async_worker"]
 each_inbox_worker = pytest.mark.parametrize("worker", INBOX_WORKERS)
 
 PAGE = [block for block in BLOCKS if block.document == "existing-application.md"]
-NOTES = [block for block in BLOCKS if block.document == "upgrading.md"]
 REQUEST_REPAIRS = """
 import sys
 from app.db import SessionLocal
@@ -115,6 +114,10 @@ def mesh_storage_url(project):
 def find_block(blocks, start):
     (text,) = [block.text for block in blocks if block.text.startswith(start)]
     return text
+
+
+def find_note(start):
+    return find_block(parse_blocks("upgrading.md", read_older_notes()), start)
 
 
 def count_rows(raw, table):
@@ -234,16 +237,14 @@ def test_upgrade_notes_repair_an_inbox_that_inherited_an_id(project, mesh_storag
         damaged.run("bash", "-euc", "alembic upgrade head; alembic revision --autogenerate; alembic upgrade head")
         send(storage, "gw-1")
         raw.execute("INSERT INTO inbox SELECT 'gw-1', 'worker', gen_random_uuid() FROM generate_series(1, 3)")
-        key_query = find_block(NOTES, "SELECT pg_get_constraintdef")
+        key_query = find_note("SELECT pg_get_constraintdef")
         assert raw.execute(key_query).fetchall() == [("PRIMARY KEY (message_id, receiver, id)",)]
-        assert raw.execute(find_block(NOTES, "SELECT message_id, receiver, count")).fetchall() == [
-            ("gw-1", "worker", 3)
-        ]
+        assert raw.execute(find_note("SELECT message_id, receiver, count")).fetchall() == [("gw-1", "worker", 3)]
 
         models.write_text(current)
         damaged.run("alembic", "revision", "--autogenerate", "--rev-id", "repair", "--message", "key")
         revision = tmp_path / "migrations/versions/repair_key.py"
-        repair = textwrap.indent(find_block(NOTES, "op.execute(\n"), "    ")
+        repair = textwrap.indent(find_note("op.execute(\n"), "    ")
         revision.write_text(revision.read_text().replace("def downgrade", f"{repair}\n\ndef downgrade"))
         damaged.run("bash", "-euc", "alembic upgrade head; alembic check")
         assert raw.execute(key_query).fetchall() == [("PRIMARY KEY (message_id, receiver)",)]
@@ -267,11 +268,11 @@ def test_upgrade_notes_resend_the_messages_whose_work_was_lost(project, storage,
     drain("app.released_worker", "leave_commit_to_caller")
     assert read_tickets(raw) == [("applied", "open")]
 
-    query = find_block(NOTES, "SELECT DISTINCT inbox")
+    query = find_note("SELECT DISTINCT inbox")
     (project.directory / "lost.sql").write_text(query)
     project.run("bash", "-euc", "mesh-storage psql -- --csv -v ON_ERROR_STOP=1 -f lost.sql > lost.csv")
     for _ in range(2):
-        project.run("python", "-c", find_block(NOTES, "import csv"))
+        project.run("python", "-c", find_note("import csv"))
         drain("app.inbox_worker", "leave_commit_to_caller")
         assert read_tickets(raw) == [("applied", "open"), ("lost", "open"), ("to a group", "open")]
     assert raw.execute(query).fetchall() == []
