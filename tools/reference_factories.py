@@ -15,10 +15,10 @@ LEGEND = (
 
 
 def format_defaults(factory: Any) -> str:
-    """Return a Markdown table of the values that a factory gives its objects."""
+    """Return a sentence with the values that a factory gives its objects."""
     first, second = (vars(factory.stub(__sequence=number)) for number in (0, 1))
-    rows = [f"| `{name}` | {_describe_default(first[name], second[name])} |" for name in factory._meta.declarations]
-    return "\n".join(["| Attribute | Default |", "| --- | --- |", *rows])
+    defaults = [f"`{name}` is {_describe_default(first[name], second[name])}" for name in factory._meta.declarations]
+    return f"By default, {'; '.join(defaults)}."
 
 
 def _describe_default(first: object, second: object) -> str:

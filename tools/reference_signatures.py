@@ -7,25 +7,22 @@ import inspect
 import re
 from typing import Any
 
-WIDTH = 100
-"""The number of characters that a code block of the site shows on a laptop without scrolling."""
+from mesh_storage import NodeFilters
+
 YIELDS = re.compile(r"^(?:Generator|Iterator)\[(.*?)(?:, None, None)?\]$")
 
 
 def format_signature(name: str, function: Any, model: str) -> str:
-    """Format a signature with its types and defaults, splitting it over several lines if it is long."""
+    """Format a signature with its defaults, and with the types of its result and its required parameters."""
     if isinstance(function, property):
         return f"{name}: {_format_result(function.fget, model)}"
     if is_fixture(function):
         return f"{name}: {_format_result(function, model)}"
     if inspect.iscoroutinefunction(function):
         name = f"await {name}"
-    parameters = _format_parameters(function, model)
     result = _format_result(function, model)
-    line = f"{name}({', '.join(parameters)}) -> {result}"
-    if len(line) <= WIDTH:
-        return line
-    return "\n".join([f"{name}(", *(f"    {parameter}," for parameter in parameters), f") -> {result}"])
+    call = f"{name}({', '.join(_format_parameters(function, model))})"
+    return call if result == "None" else f"{call} -> {result}"
 
 
 def format_value(value: object) -> str:
@@ -41,15 +38,21 @@ def is_fixture(function: object) -> bool:
 
 def _format_parameters(function: Any, model: str) -> list[str]:
     parts: list[str] = []
-    for parameter in inspect.signature(function).parameters.values():
-        if parameter.name in ("self", "cls"):
+    parameters = inspect.signature(function).parameters
+    filters = NodeFilters.__annotations__.keys()
+    has_filters = filters <= parameters.keys()
+    for parameter in parameters.values():
+        if parameter.name in ("self", "cls") or (has_filters and parameter.name in filters):
             continue
         if parameter.kind is parameter.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
-        stars = {"VAR_POSITIONAL": "*", "VAR_KEYWORD": "**"}.get(parameter.kind.name, "")
-        default = "" if parameter.default is parameter.empty else f" = {format_value(parameter.default)}"
-        parts.append(f"{stars}{parameter.name}: {_format_annotation(parameter.annotation, model)}{default}")
-    return parts
+        if stars := {"VAR_POSITIONAL": "*", "VAR_KEYWORD": "**"}.get(parameter.kind.name):
+            parts.append(f"{stars}{parameter.name}")
+        elif parameter.default is parameter.empty:
+            parts.append(f"{parameter.name}: {_format_annotation(parameter.annotation, model)}")
+        else:
+            parts.append(f"{parameter.name}={format_value(parameter.default)}")
+    return [*parts, "**filters"] if has_filters else parts
 
 
 def _format_result(function: Any, model: str) -> str:

@@ -292,9 +292,9 @@ def section(document: str, heading: str) -> str:
 
 
 STALE = {
-    "reference/log-events.md": ("| `slow_unit_of_work` | WARNING |", "| `slow_unit_of_work` | INFO |"),
-    "reference/models.md": ("`port` integer | `8443`", "`port` integer | `443`"),
-    "reference/nodes.md": ("limit: int = 100", "limit: int = 10"),
+    "reference/log-events.md": ("`slow_unit_of_work` (WARNING", "`slow_unit_of_work` (INFO"),
+    "reference/models.md": ("default `8443`", "default `443`"),
+    "reference/nodes.md": ("limit=100", "limit=10"),
     "schema.svg": (">node_name<", ">name<"),
 }
 
@@ -316,13 +316,14 @@ def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> No
 
 def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
     assert len(MODELS) == len(AGGREGATES)
-    common = {cells[0]: cells for cells in rows(section("reference/models.md", "Common attributes"))}
+    attribute = re.compile(r"^- `(\w+): [^`]*` \((?:column `(\w+)`)?(.*?)\): ", re.MULTILINE)
+    common = attribute.findall(section("reference/models.md", "Common attributes"))
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():
             text = section("reference/models.md", name)
-            common_names = re.findall(r"`\w+`", text.partition("(#common-attributes):")[2].partition(".")[0])
-            cells = [*rows(text), *(common[attribute] for attribute in common_names)]
-            written = {column.split("`")[1] for _, _, column, _, limits, _ in cells if re.search(r"`[^`]* ", limits)}
+            common_names = re.findall(r"`(\w+)`", text.partition("(#common-attributes):")[2].partition(".")[0])
+            found = [*attribute.findall(text), *(parts for parts in common if parts[0] in common_names)]
+            written = {column or key for key, column, facts in found if "; `" in facts}
             table = table_of(model).name
             checks = "SELECT conname FROM pg_constraint WHERE contype = 'c' AND conrelid = to_regclass(%s)"
             assert {(f"{table}_{column}_check",) for column in written} == set(connection.execute(checks, [table]))
@@ -344,11 +345,11 @@ def test_documented_status_values_match_library_and_examples() -> None:
 
 
 def test_logging_docs_list_every_event_and_field() -> None:
-    events, fields = (list(rows(section("reference/log-events.md", heading))) for heading in ("Events", "Fields"))
+    events = dict(re.findall(r"^- `(\w+)` \((.*?)\): ", section("reference/log-events.md", "Events"), re.MULTILINE))
+    fields = re.findall(r"^- (.*?): ", section("reference/log-events.md", "Fields"), re.MULTILINE)
     written = {event for path in SOURCES for event in re.findall(r"""["']event["']:\s*["'](\w+)""", path.read_text())}
-    assert {cells[0].strip("`") for cells in events} == written
-    in_events = {field for cells in events for field in re.findall(r"\w+", cells[3])}
-    assert {field for cells in fields for field in re.findall(r"\w+", cells[0])} == in_events
+    assert events.keys() == written
+    assert set(re.findall(r"`(\w+)`", "".join(fields))) == set(re.findall(r"`(\w+)`", "".join(events.values())))
 
 
 def test_listener_docs_list_every_engine_and_pool_event():

@@ -29,12 +29,20 @@ def read_section(page: str, heading: str) -> str:
         ("routes", mesh_storage.RouteRepository),
     ],
 )
-def test_inherited_methods_have_their_summary(page: str, repository: type) -> None:
-    for name in vars(mesh_storage.ModelRepository):
+def test_inherited_methods_are_linked_or_described(page: str, repository: type) -> None:
+    for name, member in vars(mesh_storage.ModelRepository).items():
         if not name.startswith("_"):
-            docstring = inspect.getdoc(getattr(repository, name))
-            assert docstring
-            assert docstring.splitlines()[0] in read_section(page, name)
+            is_inherited = getattr(repository, name) is member
+            assert (f"(repository.md#{name})" if is_inherited else f"### {name}\n") in PAGES[page]
+
+
+def test_every_number_in_a_docstring_is_in_the_reference() -> None:
+    text = "".join(PAGES.values())
+    for kind in (mesh_storage.MeshStorage, mesh_storage.MessageRepository, mesh_storage.ConsensusLogRepository):
+        for name, function in inspect.getmembers(kind, inspect.isfunction):
+            if not name.startswith("_"):
+                for number in re.findall(r"\b\d[\d,.]*\d\b", inspect.getdoc(function) or ""):
+                    assert number in text, name
 
 
 @pytest.mark.parametrize(
@@ -46,7 +54,7 @@ def test_inherited_methods_have_their_summary(page: str, repository: type) -> No
         ("storage", "begin", "-> ContextManager[UnitOfWork]"),
         ("storage", "Lease", "is a context manager"),
         ("storage", "watch", "-> Iterator[Batch]"),
-        ("meshes", "stream", "-> Iterator[Mesh]"),
+        ("nodes", "stream", "-> Iterator[Node]"),
     ],
 )
 def test_context_managers_are_distinguished_from_iterators(page: str, heading: str, expected: str) -> None:
@@ -54,31 +62,30 @@ def test_context_managers_are_distinguished_from_iterators(page: str, heading: s
 
 
 def test_fixture_shows_the_value_that_a_test_receives() -> None:
-    assert "```python mesh_storage_url: str ```" in read_section("testing", "mesh_storage_url")
+    assert "`mesh_storage_url: str`" in read_section("testing", "mesh_storage_url")
 
 
 @pytest.mark.parametrize("name", FACTORIES)
 def test_factory_lists_every_default(name: str) -> None:
-    listed = re.findall(r"\| \| `(\w+)` \|", read_section("testing", name))
+    listed = re.findall(r"(?:By default,|;) `(\w+)` is ", read_section("testing", name))
     assert listed == list(getattr(testing, name)._meta.declarations)
 
 
 def test_factory_defaults_are_reproducible_values() -> None:
-    assert "| `port` | `8443` |" in read_section("testing", "NodeFactory")
-    assert '| `"10.0.0.0"`, `"10.0.0.1"`, … |' in read_section("testing", "NodeFactory")
-    assert "| a new id that starts with `msg_` |" in read_section("testing", "MessageFactory")
+    assert "`port` is `8443`" in read_section("testing", "NodeFactory")
+    assert '`"10.0.0.0"`, `"10.0.0.1"`, …' in read_section("testing", "NodeFactory")
+    assert "a new id that starts with `msg_`" in read_section("testing", "MessageFactory")
     assert not re.search(r"lambda| at 0x|[0-9A-Z]{26}", PAGES["testing"])
 
 
 def test_class_methods_are_called_on_their_class() -> None:
-    assert "AggregateFactory.create(*, uow: UnitOfWork, **attributes: Any) -> Model" in PAGES["testing"]
+    assert "AggregateFactory.create(*, uow: UnitOfWork, **attributes) -> Model" in PAGES["testing"]
     assert "Manifest.read(" in PAGES["types"]
     assert not re.search(r"(aggregatefactory|storageview|deliveryiterator)\.", "".join(PAGES.values()))
 
 
 def test_async_counterparts_are_named_only_where_they_exist() -> None:
-    text = "".join(PAGES.values())
-    assert set(re.findall(r"`mesh_storage\.aio\.(\w+)`", text)) == set(aio.__all__) - {"AsyncOpening"}
+    assert set(re.findall(r"`(Async\w+)`", PAGES["README"])) == set(aio.__all__) - {"AsyncOpening"}
     assert "`aclose`" in read_section("types", "DeliveryIterator")
 
 
@@ -87,12 +94,12 @@ def test_coroutine_function_is_awaited() -> None:
 
 
 def test_cached_reads_name_their_model() -> None:
-    assert "cache.nodes.get(key: str) -> Node\n" in PAGES["cache"]
+    assert "cache.nodes.get_by_name(name: str, mesh_id=...) -> Node`" in PAGES["cache"]
     assert "-> Model" not in PAGES["cache"]
 
 
 def test_exception_names_its_base_classes() -> None:
-    assert "Subclass of `MeshStorageError` and `ValueError`." in read_section("types", "InvalidInputError")
+    assert "It is also an instance of `ValueError`." in read_section("types", "InvalidInputError")
 
 
 def test_aliases_with_one_name_are_defined_on_their_own_pages() -> None:
