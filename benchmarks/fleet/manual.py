@@ -1,4 +1,4 @@
-"""Take the services' code and commands from the manual, so that the benchmark measures what readers run."""
+"""Run the example services with the manual's commands, so that the benchmark measures what readers run."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _TEXT = "".join((ROOT / "docs" / page).read_text() for page in ("long-polling.md
 
 
 def import_example(name: str) -> ModuleType:
-    """Import the code block that begins with this module's file name."""
-    (code,) = re.findall(rf"^# {name}\.py\n.*?(?=^```)", _TEXT, re.MULTILINE | re.DOTALL)
+    """Import a module of examples/devices, whose `service` the package in examples would hide."""
+    code = (ROOT / "examples/devices" / f"{name}.py").read_text()
     module = sys.modules[name] = ModuleType(name)
-    exec(compile(code, f"{name}.py", "exec", dont_inherit=True), vars(module))  # noqa: S102 - the project's own manual
+    exec(compile(code, f"{name}.py", "exec", dont_inherit=True), vars(module))  # noqa: S102 - our own example
     return module
 
 

@@ -18,8 +18,8 @@ import pytest
 
 from mesh_storage import ConfigurationError, MeshStorage, partition, schema
 from tests.citus.cluster import sql
-from tests.docs.conftest import run
-from tests.docs.test_documents import BLOCKS, check_output
+from tests.docs.conftest import DEVICES, run
+from tests.docs.test_documents import BLOCKS, mask
 from tests.examples.documented_services import OPERATOR, save_programs
 from tests.support.processes import eventually
 from tools.citus_cluster import citus_database, list_servers
@@ -30,6 +30,16 @@ _SHARD_INDEXES = """
         SELECT shardid, row_number() OVER (ORDER BY shardminvalue::int) - 1 AS index
         FROM pg_dist_shard WHERE logicalrelid = %s::regclass
     ) AS shards ON shardid = get_shard_id_for_distribution_column(%s, key)
+"""
+_SEND_COMMAND = """
+operator() { curl -sS -H "Authorization: Bearer $OPERATOR_KEY" "$@"; }
+enrolled=$(operator -X POST "http://127.0.0.1:8000/devices?name=gw-1&ip_address=10.0.0.1")
+address=127.0.0.1:8000/$(echo "$enrolled" | jq .partition)
+export SERVICE=ws://$address DEVICE=$(echo "$enrolled" | jq -r .device) TOKEN=$(echo "$enrolled" | jq -r .token)
+python push_device.py &
+id=$(operator -d reboot "http://$address/devices/$DEVICE/commands")
+until operator "http://$address/commands/$id" | grep done; do sleep 1; done
+kill $!
 """
 _NGINX_CONF = """
     daemon off; master_process off; pid nginx.pid; events {{}}
@@ -98,7 +108,7 @@ def serving_recipe(directory, url):
             return re.sub(r"\b80[01]\d\b", lambda match: ports[match[0]], text)
 
         save_programs(directory)
-        (directory / "nginx.conf").write_text(_NGINX_CONF.format(adapt(find_block("server {").text)))
+        (directory / "nginx.conf").write_text(_NGINX_CONF.format(adapt((DEVICES / "nginx.conf").read_text())))
         script = adapt(find_block("export MESH_STORAGE_CITUS_DIRECT").text) + "wait"
         stack.enter_context(running(["bash", "-c", script], directory, MESH_STORAGE_URL=url, OPERATOR_KEY="change-me"))
         stack.enter_context(running([NGINX, "-e", "stderr", "-p", directory, "-c", "nginx.conf"], directory))
@@ -159,11 +169,10 @@ def test_recipe_loses_no_command_while_a_worker_is_added(own_servers, tmp_path):
             sql(url, "SELECT citus_rebalance_wait()")
 
         with serving_recipe(tmp_path, url) as (client, adapt):
-            calls = find_block("operator()")
             environment = {"no_proxy": "127.0.0.1", "OPERATOR_KEY": "change-me"}
-            status, said = run("bash", "-euc", adapt(calls.text), cwd=tmp_path, **environment)
+            status, said = run("bash", "-euc", adapt(_SEND_COMMAND), cwd=tmp_path, **environment)
             assert status == 0, said
-            check_output(calls, said)
+            assert mask(said) == 'received reboot\n{"node_<id>":["done","up again"]}\n'
             devices = [client.post(f"/devices?name=device-{n}&ip_address=10.0.0.1").json() for n in range(24)]
             devices[0]["partition"] = (devices[0]["partition"] + 1) % 4  # This one reaches another process.
             by_device = asyncio.run(run_fleet(client, devices, add_worker))

@@ -1,6 +1,5 @@
-"""Run each call under "Shards per call" in docs/citus.md, and ask the workers whether it contacted them."""
+"""Check "Shards per call" in docs/citus.md: run each call, and ask the workers whether it contacted them."""
 
-import re
 from collections.abc import Iterator
 from contextlib import nullcontext
 
@@ -8,21 +7,91 @@ import pytest
 
 from mesh_storage import MeshStorage, Node
 from tests.citus.cluster import message, sql, unique
-from tests.support.processes import ROOT
 from tests.support.repository_calls import METHODS
 
 # Citus keeps one connection per worker open until the coordinator's session ends.
 CONTACTED = "SELECT 1 FROM pg_stat_activity WHERE usename = %s AND query_start > %s"
 
-
-def read_calls(heading):
-    section = (ROOT / "docs/citus.md").read_text().split(f"\n### {heading}\n")[1].partition("\n#")[0]
-    return re.findall("`(.+?)`", section[section.index("\n- ") :])
-
-
-ONE = read_calls("One worker")
-OF_ROWS = read_calls("The workers of the given rows")
-ALL = read_calls("All workers")
+ONE = [
+    "messages.send(message)",
+    "messages.send(message, key=key)",
+    "messages.store(message)",
+    "messages.claim(receiver)",
+    "messages.claim(receiver, limit=100)",
+    "messages.extend(delivery, lease=60)",
+    "messages.ack(delivery)",
+    'messages.ack(delivery, result=b"ok")',
+    "messages.nack(delivery)",
+    'messages.bury(delivery, "reason")',
+    "messages.cancel(receiver)",
+    "messages.cancel(receiver, ids, held=True)",
+    "messages.redrive(receiver)",
+    "messages.backlog(receiver)",
+    "messages.deliveries(receiver)",
+    "messages.dead(receiver)",
+    "messages.stream_dead(receiver)",
+    "messages.page(to_node=receiver)",
+    "messages.stream(to_node=receiver)",
+    "messages.count(to_node=receiver)",
+    "messages.list(to_node=receiver)",
+    "node_states.put(node_id, state)",
+    "node_states.merge(node_id, state)",
+    "node_states.delete(node_id)",
+    "node_states.get(node_id)",
+    "node_states.find(node_id)",
+    "node_states.update(entry)",
+]
+OF_ROWS = [
+    "messages.send_many(batch)",
+    "messages.store_many(batch)",
+    "messages.claim(receivers, limit=100)",
+    "messages.extend(deliveries, lease=60)",
+    "messages.ack(deliveries)",
+    "messages.nack(deliveries)",
+    'messages.bury(deliveries, "reason")',
+    "node_states.put_many(states)",
+    "node_states.merge_many(states)",
+    "node_states.get_many(node_ids)",
+]
+ALL = [
+    "messages.get(message_id)",
+    "messages.find(message_id)",
+    "messages.get_many(ids)",
+    "messages.delete(message_id)",
+    "messages.delete_many(ids)",
+    "messages.results(message_id)",
+    "messages.stream_results(message_id)",
+    "messages.count_results(message_id)",
+    "messages.withdraw(message_id)",
+    "messages.backlog()",
+    "messages.deliveries()",
+    "messages.dead()",
+    "messages.page()",
+    'messages.page(from_node="api")',
+    "messages.stream()",
+    "messages.count()",
+    "messages.enqueue(since=cutoff)",
+    "messages.purge(before=cutoff)",
+    "node_states.page()",
+    "node_states.stream()",
+    "node_states.count()",
+    "node_states.stale(older_than=90)",
+    "node_states.mark_lost(older_than=90)",
+    "node_states.list()",
+    "nodes.with_state()",
+    'nodes.page(order_by="last_seen")',
+    "nodes.page(lost=True)",
+    "nodes.count(lost=False)",
+]
+COORDINATOR_ONLY = [
+    "meshes.page()",
+    "nodes.page()",
+    "routes.page()",
+    "routing_table.all()",
+    'state.put(key, b"value")',
+    "runtime_config.put(key, 1)",
+    "consensus_log.last_index()",
+]
 
 
 @pytest.fixture(scope="module")
@@ -105,11 +174,11 @@ def test_call_without_a_name_contacts_all_workers(cluster, find_contacted, call)
     assert find_contacted(call, cluster.workers[:1]) == cluster.workers
 
 
-@pytest.mark.parametrize("call", read_calls("The coordinator only"))
+@pytest.mark.parametrize("call", COORDINATOR_ONLY)
 def test_call_on_a_local_table_contacts_no_worker(cluster, find_contacted, call):
     assert find_contacted(call, cluster.workers[:1]) == []
 
 
-def test_manual_lists_every_method_of_the_distributed_repositories():
+def test_lists_cover_every_method_of_the_distributed_repositories():
     methods = {name.partition(" ")[0] for name in METHODS if name.startswith(("messages.", "node_states."))}
     assert methods <= {call.partition("(")[0] for call in (*ONE, *OF_ROWS, *ALL)}

@@ -13,6 +13,7 @@ from tools.archives import extract_commit
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+DEVICES = ROOT / "examples/devices"
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> tuple[int, str]:

@@ -20,7 +20,7 @@ import pytest
 from mesh_storage import MeshStorage, models
 from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.inspection import table_of
-from tests.docs.conftest import DOCS, ROOT, run
+from tests.docs.conftest import DEVICES, DOCS, ROOT, run
 
 DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.glob("*.md")), DOCS / "reference/log-events.md"]
 SOURCES = sorted((ROOT / "mesh_storage").rglob("*.py"))
@@ -210,8 +210,9 @@ def test_guide_examples_print_documented_output(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.guarantee(name="manual")
 @pytest.mark.skipif(not shutil.which("curl"), reason="the example needs curl")
 def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None:
-    service, start, device, calls, _ = [block for block in RUNNABLE if block.document == "long-polling.md"]
-    save_program(service, tmp_path)
+    _, start, calls = [block for block in RUNNABLE if block.document == "long-polling.md"]
+    shutil.copy(DEVICES / "service.py", tmp_path)
+    device = (DEVICES / "device.py").read_text()
     environment = {**os.environ, "UVICORN_PORT": "0"}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     command = ["env", *start.text.removeprefix("export ").split()]
@@ -224,7 +225,7 @@ def test_long_polling_service_delivers_command_over_http(tmp_path: Path) -> None
                 assert line, log
                 log += line
             documented = "http://127.0.0.1:8000"
-            (tmp_path / "device.py").write_text(device.text.replace(documented, address[0]))
+            (tmp_path / "device.py").write_text(device.replace(documented, address[0]))
             script = calls.text.replace(documented, address[0])
             assert run("bash", "-euc", script, cwd=tmp_path, no_proxy="127.0.0.1") == (0, calls.output)
             (tmp_path / "binary").write_bytes(b"\xff")

@@ -9,7 +9,8 @@ from contextlib import contextmanager, suppress
 
 import httpx
 
-from tests.docs.test_documents import BLOCKS, save_program
+from tests.docs.conftest import DEVICES
+from tests.docs.test_documents import BLOCKS
 from tests.support.processes import eventually
 
 OPERATOR = {"authorization": "Bearer change-me"}
@@ -30,15 +31,14 @@ COMMANDS = [
 
 
 def save_programs(directory, changes=None):
-    """Save the files of the manual, and replace some of their text, for example to shorten a timer."""
+    """Copy the examples, and replace some of their text, for example to shorten a timer."""
     unused = set(changes or ())
-    for block in BLOCKS:
-        if block.document in _PAGES and block.text.startswith("# "):
-            text = block.text
-            for old in filter(text.__contains__, changes or ()):
-                text = text.replace(old, changes[old])
-                unused.discard(old)
-            save_program(block._replace(text=text), directory)
+    for path in DEVICES.glob("*.py"):
+        text = path.read_text()
+        for old in filter(text.__contains__, changes or ()):
+            text = text.replace(old, changes[old])
+            unused.discard(old)
+        (directory / path.name).write_text(text)
     assert not unused
 
 

@@ -6,7 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from mesh_storage import Message
 from mesh_storage._queue.types import encode_receipt
+from tests.docs.conftest import DEVICES, run
+from tests.docs.test_documents import RUNNABLE
 from tests.examples.documented_services import COMMANDS, OPERATOR, enroll, save_programs, serving
 from tests.support.processes import eventually
 from tests.support.tcp_proxy import relayed
@@ -28,6 +31,23 @@ def service(relay, tmp_path):
     save_programs(tmp_path)
     with serving("uvicorn secured:app", tmp_path, relay.url) as service:
         yield service
+
+
+@pytest.mark.guarantee(name="manual")
+def test_first_example_delivers_a_command_and_stores_its_result(tmp_path, mesh_storage, mesh_storage_url):
+    first = next(block for block in RUNNABLE if block.document == "long-polling.md")
+    (tmp_path / "first.py").write_text(first.text)
+    mesh_storage.messages.send(Message(id="m-1", from_node="api", to_node="gw-1", content=b"reboot"))
+    with serving("uvicorn first:app", tmp_path, mesh_storage_url) as (_, client):
+        ((receipt, command),) = client.post("/devices/gw-1/commands/claim").json().items()
+        assert command == "reboot"
+        assert client.post(f"/devices/gw-1/results/{receipt}", content="up").status_code == 200
+    assert [outcome.result for outcome in mesh_storage.messages.stream_results("m-1")] == [b"up"]
+
+
+@pytest.mark.guarantee(name="manual")
+def test_rollout_halts_at_the_wave_with_too_many_failures():
+    assert run("python", DEVICES / "rollout.py") == (0, "node-350 node-351 node-352 node-353 node-354 node-355\n")
 
 
 @pytest.mark.guarantee(name="manual")

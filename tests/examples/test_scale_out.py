@@ -1,9 +1,11 @@
 """The parts of docs/scale-out.md that need no cluster. tests/citus/test_scale_out.py runs the whole Citus recipe."""
 
+import shutil
+
 import pytest
 
 from mesh_storage import partition
-from tests.docs.conftest import run
+from tests.docs.conftest import ROOT, run
 from tests.docs.test_documents import RUNNABLE
 from tests.examples.documented_services import OPERATOR, enroll, save_programs, serving
 from tests.support.processes import eventually
@@ -55,6 +57,7 @@ def test_cached_token_stops_working(tmp_path, mesh_storage_url, raw, revocation,
 
 @pytest.mark.guarantee(name="manual")
 def test_loops_cover_every_database_and_continue_after_a_failure(tmp_path):
+    shutil.copy(ROOT / "examples/each.sh", tmp_path)
     status, said = run("bash", "-euc", LOOPS.text, cwd=tmp_path)
     assert status == 0, said
     assert sorted(path.name.split("-")[1] for path in tmp_path.glob("backup-*")) == ["eu", "us"]
