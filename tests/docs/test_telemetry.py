@@ -73,22 +73,22 @@ def emitted(mesh_storage_databases: Databases) -> Iterator[Emitted]:
                 with psycopg.connect(url, autocommit=True) as raw:
                     raw.execute("DELETE FROM mesh_state")
                 assert eventually(lambda: not lease.held)
-                batches = storage.watch("state")
-                next(batches)
-                collected = memory.get_metrics_data()
-                assert collected is not None
-                metrics = {
-                    metric.name: metric
-                    for resource in collected.resource_metrics
-                    for scope in resource.scope_metrics
-                    for metric in scope.metrics
-                    if scope.scope.name == "mesh_storage"
-                }
-                labels: dict[str, set[str]] = defaultdict(set)
-                for sample in (sample for family in registry.collect() for sample in family.samples):
-                    labels[sample.name].update(sample.labels)
-                del labels["target_info"]
-                yield Emitted(metrics, labels)
+            batches = storage.watch("state")
+            next(batches)
+            collected = memory.get_metrics_data()
+            assert collected is not None
+            metrics = {
+                metric.name: metric
+                for resource in collected.resource_metrics
+                for scope in resource.scope_metrics
+                for metric in scope.metrics
+                if scope.scope.name == "mesh_storage"
+            }
+            labels: dict[str, set[str]] = defaultdict(set)
+            for sample in (sample for family in registry.collect() for sample in family.samples):
+                labels[sample.name].update(sample.labels)
+            del labels["target_info"]
+            yield Emitted(metrics, labels)
 
 
 def kind(metric: Metric) -> str:
