@@ -435,10 +435,10 @@ def test_mirror_resumes_once_temporary_directory_is_usable_again(
     with storage.mirror("state", poll=POLL) as mirror:
         with monkeypatch.context() as without_room:
             without_room.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
-            put(storage, "a")
+            storage.state.put_many({str(number): b"" for number in range(1001)})  # A smaller batch needs no file.
             assert eventually(lambda: "watch interrupted; it will resume automatically" in caplog.messages, 10)
         assert mirror.wait(30)
-        assert list(mirror) == ["a"]
+        assert len(mirror) == 1001
 
 
 @pytest.mark.parametrize(
