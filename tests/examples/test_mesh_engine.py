@@ -22,6 +22,7 @@ from mesh_storage import MeshStorage, Node, Route, Settings, schema
 from tests.chaos.listener_killer import LISTENERS, kill_listeners
 from tests.examples.conftest import EXAMPLES, QUIET
 from tests.repositories import test_round_trips
+from tests.support.helpers import opened
 from tests.support.platforms import needs_linux, needs_posix
 from tests.support.postgres_servers import PostgresServer, new_server, unused_port
 from tests.support.processes import eventually
@@ -243,8 +244,8 @@ def test_mesh_engine_replaces_silent_monitors(
 def test_mesh_engine_forwards_fifty_packets_in_five_round_trips(
     example: Any, mesh_storage_url: str, wire: test_round_trips.Wire
 ) -> None:
-    """With `notify`, the notification is a sixth, for which the node does not wait."""
-    with MeshStorage.open(mesh_storage_url) as storage:
+    """Without `notify=False`, the trace would also count the listener's connection, for which no call waits."""
+    with opened(mesh_storage_url, notify=False) as storage:
         storage.run(example.create_topology)
         engine = example.Engine(storage, "ams")
         storage.run(engine.report)
