@@ -101,7 +101,6 @@ SENDS = {
     "many": lambda storage: storage.messages.send_many([message(1)]),
     "receivers": lambda storage: storage.messages.send(message(1), receivers=["b"]),
     "unit of work": lambda storage: storage.run(lambda uow: uow.messages.send(message(1))),
-    "statement": lambda storage: storage.run(lambda uow: uow.session.execute(send_statement(message(1)))),
 }
 
 
@@ -112,6 +111,14 @@ def test_notification_follows_the_commit_and_reveals_no_name(sender, overheard, 
     assert re.fullmatch(r"mesh_storage_\d+", notification.channel)
     assert notification.payload == ""
     assert raw.execute("SELECT count(*) FROM mesh_deliveries").fetchone() == (1,)
+
+
+@pytest.mark.one_server
+def test_send_statement_in_a_unit_of_work_notifies_the_receiver(sender, overheard):
+    sender.messages.send(message(0))
+    sender.run(lambda uow: uow.session.execute(send_statement(message(1))))
+    of_send, of_statement = overheard(2)
+    assert of_statement.channel == of_send.channel
 
 
 def nack(storage):
