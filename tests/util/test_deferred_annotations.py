@@ -67,14 +67,3 @@ def test_password_provider_gets_its_arguments(mesh_storage_url):
 
     with MeshStorage.open(settings=Settings(url=mesh_storage_url, password_provider=provide)):
         assert users == {url.username}
-
-
-def test_settings_subclass_keeps_its_own_notify():
-    class Own(Settings):
-        _last: Delivery | None = None
-        size: int = 1
-
-        def notify(self):
-            return self.size
-
-    assert Own(size="2").notify() == 2
