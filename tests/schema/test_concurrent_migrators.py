@@ -17,7 +17,6 @@ from typing import Any
 import psycopg
 import pytest
 import sqlalchemy
-from alembic import op
 from psycopg.conninfo import make_conninfo
 from sqlalchemy import event
 
@@ -267,7 +266,7 @@ def test_slow_lock_holder_query_does_not_abort_upgrade(mesh_storage_url: str, mo
         other.execute("SELECT FROM mesh_state")
 
         def slowly(table: str) -> str:
-            op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * runner.LOCK_TIMEOUT_MS / 1000})")
+            ops.op.get_bind().exec_driver_sql(f"SELECT pg_sleep({1.5 * runner.LOCK_TIMEOUT_MS / 1000})")
             found = holders(table)
             other.rollback()
             return found
