@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -84,7 +85,9 @@ class _DurationDumper(Dumper):
     format = Format.BINARY
     oid = psycopg.adapters.types["interval"].oid
 
-    def dump(self, obj: timedelta) -> bytes:
+    @staticmethod
+    @lru_cache(maxsize=64)  # Leases and timeouts repeat, and encoding one would add 1% to a claim.
+    def dump(obj: timedelta) -> bytes:  # pyright: ignore[reportIncompatibleMethodOverride]
         return _pack_interval(obj // _MICROSECOND)
 
 
