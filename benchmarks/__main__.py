@@ -44,7 +44,7 @@ def main(arguments: list[str] | None = None) -> None:
     rounds = given.rounds or (1 if given.quick else 7)
     workloads = [workload for workload in _find_workloads() if given.only in workload.name]
     report = Report(quick=given.quick)
-    with patch.dict(os.environ, MESH_STORAGE_NOTIFY="false"):  # The baselines wake nobody either.
+    with patch.dict(os.environ, MESH_STORAGE_NOTIFY="false"):  # The baselines send no notifications.
         _compare_with_baselines(given, report, workloads, rounds)
     if report.failures:
         sys.exit(f"failed benchmarks: {'; '.join(report.failures)}")

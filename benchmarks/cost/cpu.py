@@ -167,7 +167,7 @@ def _time_round(pipe: Connection, name: str, form: str) -> float:
 
 
 def measure(api: str, calls: Collection[tuple[str, str]], release: Path) -> dict[tuple[str, str], tuple[float, float]]:
-    """Return the microseconds of each call and of its baseline. They take turns, and the fastest round counts."""
+    """Return the microseconds of each call and of its baseline. They alternate, and the fastest round counts."""
     with ExitStack() as stack:
         pipes = []
         for tree in (ROOT, release):

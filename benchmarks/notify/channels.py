@@ -87,7 +87,7 @@ class Library:
     api: str
     readers: int = 1
     is_idle: bool = False
-    """Whether each reader has a receiver or a prefix of its own, to which nobody writes."""
+    """Whether each reader has a separate receiver or prefix, which gets no writes."""
     load: int = 0
     """The further commits per second of the writer's storage, which alternate between a put and a send."""
     name: str = field(default_factory=lambda: str(ULID()))

@@ -25,7 +25,7 @@ class Spool:
     def append(self, rows: list[Row]) -> None:
         if self._parts:
             self._write(rows)
-        else:  # Most results have one part. Pickling it would add a quarter to the cost of waking a watch.
+        else:  # Most results have one part. Pickling it would add to the cost of waking each watch.
             self._first = rows
         self._parts += 1
 

@@ -134,7 +134,7 @@ class Notifier:
             self._wake_thread()
 
     def join(self) -> None:
-        """If nobody listens any longer, wait for the thread to end."""
+        """If no listener is left, wait for the thread to end."""
         thread = self._thread
         if thread is not None and thread is not threading.current_thread() and not self._has_work():
             thread.join(_JOIN_S)

@@ -86,7 +86,7 @@ class _DurationDumper(Dumper):
     oid = psycopg.adapters.types["interval"].oid
 
     @staticmethod
-    @lru_cache(maxsize=64)  # Leases and timeouts repeat, and encoding one would add 1% to a claim.
+    @lru_cache(maxsize=64)  # Leases and timeouts repeat, so a claim need not encode its lease again.
     def dump(obj: timedelta) -> bytes:  # pyright: ignore[reportIncompatibleMethodOverride]
         return _pack_interval(obj // _MICROSECOND)
 

@@ -25,7 +25,7 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     manager = model.__mapper__.class_manager
     are_columns = frozenset(attribute_names(model)).issuperset
     listeners = [get_listeners(manager, "init")[1], *(get_listeners(manager[name], "set")[1] for name in manager)]
-    built_in = sum(map(len, listeners))  # Comparing the listeners themselves would add 3% to storing a message.
+    built_in = sum(map(len, listeners))  # Comparing the listeners themselves would add 2% to storing a message.
 
     def __init__(self: Any, **values: Any) -> None:  # noqa: N807 - name shown in tracebacks
         if type(self) is model and are_columns(values) and sum(map(len, listeners)) == built_in and not INIT_LISTENERS:
