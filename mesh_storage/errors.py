@@ -19,18 +19,15 @@ class MeshStorageError(Exception):
     """A storage operation failed."""
 
     sqlstate: str | None = None
-    """The SQLSTATE reported by the server, if any."""
+    """The server's SQLSTATE."""
     constraint: str | None = None
-    """The name of the violated constraint, if any."""
+    """The violated constraint."""
     retryable: bool = False
     """Whether the same work may succeed if retried in a new unit of work."""
     committed: Committed = "no"
     """Whether the transaction was committed despite the error: `no`, `unknown` or `locally`.
 
-    The value is `unknown` if the connection to the server, or to a worker of a distributed database, was lost during
-    COMMIT, or if the COMMIT was interrupted. A direct call also reports `unknown` if it fails after it has sent a write
-    in autocommit mode, and so does the error of an `after_commit` listener. The value is `locally` if the wait for a
-    synchronous standby was interrupted.
+    See docs/semantics.md.
     """
 
     def __init__(
@@ -91,13 +88,9 @@ class ConflictError(MeshStorageError):
     ) -> None:
         super().__init__(*args, sqlstate=sqlstate, constraint=constraint, retryable=retryable)
         self.actual = actual
-        """The version currently stored, or 0 if the entry does not exist. None if the conflict did not involve a
-        version."""
+        """The stored version, 0 for a missing entry, or None if no version was involved."""
         self.holder = holder
-        """The current holder of the lease, if the error is about a lease that could not be acquired or was lost.
-
-        The value is None if the lease has no holder.
-        """
+        """The current holder of a lease that could not be acquired or was lost, or None."""
         self.compared = compared
         """Identifies the object and the expected version in a version conflict.
 
@@ -135,7 +128,7 @@ class SerializationError(MeshStorageError):
     """A serialization failure or deadlock with a concurrent transaction; retry the unit of work."""
 
     retryable = True
-    """Always True, because the conflicting transactions may have finished before a retry."""
+    """Whether a retry may succeed."""
 
 
 class StorageTimeoutError(MeshStorageError):

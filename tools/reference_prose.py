@@ -17,19 +17,25 @@ LIMIT = re.compile(
 )
 """Matches the words that state a limit or a special value."""
 SECOND_CLAUSE = re.compile(r"\. |, (so|which|because|including|according|with|ordered|in|each)\b|\b[Ii]f\b")
-COMMON_SENTENCES = re.compile(
+COMMON_PHRASES = re.compile(
     r"If `url` is omitted, the settings are read from the environment\."
     r"|The (error|message) names the \w+\."
     r'|See "Add the library to an existing application" in the manual\.'
     r"|Type checkers accept any [^.]*\."
+    r"|This (requires an index scan|requires a full table scan|scans all matching rows)\."
+    r"|, (starting )?after the cursor `after`|, with at most `batch_size` in memory|, replacing any existing \w+"
+    r"|, or at most `limit` of them after (skipping )?the first `offset`"
+    r"|, and return (how many were (deleted|cancelled|updated|queued|requeued)|the count)(?=\.)"
+    r"|`\w+` must be a coroutine function under asyncio, and a plain function otherwise\."
 )
-"""Matches the sentences that the index of the reference states once, or that only a tooltip needs."""
+"""Matches the phrases that the index of the reference states once, or that only a tooltip needs."""
 SELF_EXPLANATORY_ERRORS = {"AlreadyExistsError", "MissingReferenceError", "NotFoundError", "SchemaMismatchError"}
 CONDITION = re.compile(r"[,.] |[Aa]nother|outside|version|head revision")
 """Matches the cases in which one of those errors needs its description."""
 PLAIN_ERROR = re.compile(
     r"(An argument|A value|An option|A setting|`\w+`) is (missing or )?invalid(, as for `\w+`)?\."
     r"|The storage was (already )?closed\.|The database (cannot|could not) be reached\.|The timeout expired\."
+    r"|`model` is not a mapped class\.|An id is not a string\."
     r"|(A lock could not|A step could not|The tables could not) .*"
 )
 """Matches the errors that the index states once for all methods."""
@@ -48,8 +54,8 @@ def is_informative(text: str) -> bool:
 
 
 def shorten(text: str) -> str:
-    """Return a description as one line, without the common sentences and with links to the pages that it names."""
-    text = " ".join(COMMON_SENTENCES.sub("", " ".join(text.split())).split())
+    """Return a description as one line, without the common phrases and with links to the pages that it names."""
+    text = " ".join(COMMON_PHRASES.sub("", " ".join(text.split())).split())
     return re.sub(r"\bdocs/([\w-]+\.md)", r"[\1](../\1)", text)
 
 
@@ -75,17 +81,23 @@ def format_docstring(thing: object) -> str:
 
 
 def link_repetitions(page: str) -> str:
-    """Replace each long list item that an earlier method of the page also has with a link to that method."""
+    """Replace the long list items that an earlier method of the page also has with one link to that method."""
     first_headings: dict[str, str] = {}
     sections = re.split(r"(?m)^(?=##)", page)
     for number, section in enumerate(sections):
         if not section.startswith("### "):
             continue
         heading = section.split()[1]
-        for item in re.finditer(r"(?m)^(- `\w+`:) .*(?:\n  .*)*", section):
+        repeated: dict[str, list[re.Match[str]]] = {}
+        for item in re.finditer(r"(?m)^- (`\w+`): .*(?:\n  .*)*\n", section):
             first = first_headings.setdefault(item[0], heading)
             if first != heading and len(item[0].split()) > 6:
-                sections[number] = sections[number].replace(item[0], f"{item[1]} See [`{first}`](#{first}).")
+                repeated.setdefault(first, []).append(item)
+        for first, (item, *others) in repeated.items():
+            names = ", ".join(match[1] for match in (item, *others))
+            sections[number] = sections[number].replace(item[0], fill(f"- {names}: See [`{first}`](#{first}).") + "\n")
+            for other in others:
+                sections[number] = sections[number].replace(other[0], "")
     return "".join(sections)
 
 

@@ -11,7 +11,7 @@ from benchmarks.harness import markdown
 from mesh_storage import __version__
 
 RESULTS = Path(__file__).parents[1] / "notify.json"
-PAGE = Path(__file__).parents[2] / "docs/performance.md"
+PAGE = RESULTS.with_name("README.md")
 PEER = "Procrastinate"
 
 
@@ -71,7 +71,7 @@ def load() -> dict[str, list[Finding]]:
 
 
 def record(measurements: dict[str, list[Finding]]) -> None:
-    """Replace the recorded findings, and the manual's table."""
+    """Replace the recorded findings, and their table."""
     fields = {name: [asdict(finding) for finding in findings] for name, findings in measurements.items()}
     RESULTS.write_text(json.dumps({"version": __version__, "measurements": fields}, indent=2) + "\n")
     table = format_table(finding for findings in measurements.values() for finding in findings)

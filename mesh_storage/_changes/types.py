@@ -17,7 +17,7 @@ from mesh_storage.models.aggregates import AGGREGATES
 from mesh_storage.models.base import Versioned
 
 Entry: TypeAlias = Mesh | Node | NodeState | Route | StateEntry | ConfigEntry | RoutingEntry | dict[str, Any] | Any
-"""An instance of a library or application model, or an application table row as a dict keyed by column name."""
+"""An object, or an application table's row by column name."""
 Watchable: TypeAlias = str | type[Any]
 """A repository name, an application table name, or a model class."""
 
@@ -74,11 +74,11 @@ class Change(NamedTuple):
     aggregate: str
     """The name of the repository, such as `state`, or the name of an application table."""
     key: str
-    """The id, key or destination of the changed object. For an application table, this is the primary key as a string,
-    or a JSON array if the primary key has several columns."""
+    """The primary key as text, or a JSON array if it has several columns."""
     version: int
-    """The version of the row. For a deleted row, the value is larger than the row's last version. For application
-    tables and node states, the value is the sequence number of the change, or 1 in the first batch."""
+    """The row's version, or a larger one for a deletion. For application tables and node states, it is the sequence
+    number of the change, or 1 in the first batch.
+    """
     entry: Entry | None
     """The object as of the batch's snapshot. None if the object was deleted or has expired, or if a lost node has
     recovered."""
@@ -93,8 +93,7 @@ class Batch:
     cursor: str
     """The opaque cursor from which to resume after this batch."""
     more: bool = False
-    """True if `watch` has split a large batch and more parts follow. In that case, `cursor` still points to the
-    position before the whole batch."""
+    """Whether more parts of a split batch follow. If so, `cursor` still points before the whole batch."""
 
 
 def select_table_oid(name: str) -> str:

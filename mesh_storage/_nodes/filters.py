@@ -17,12 +17,12 @@ from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import Route
 
 NodeOrder: TypeAlias = Literal["id", "name", "created", "last_seen"]
-"""The named sort orders for nodes: by id, by name, oldest first, or least recently seen first."""
+"""The named sort orders for nodes."""
 
 ROUTES = model_of(Route)
 
 RouteDirection: TypeAlias = Literal["out", "in", "both"]
-"""Selects the routes that lead away from a node, to it, or either way. A bidirectional route leads both ways."""
+"""The direction of a route as seen from a node."""
 _DIRECTIONS = get_args(RouteDirection)
 
 
@@ -34,20 +34,20 @@ class NodeFilters(TypedDict, total=False):
     """
 
     mesh_id: str | None
-    """Select the nodes of this mesh, or with None, the nodes without a mesh."""
+    """Select the nodes of this mesh."""
     status: str | Iterable[str] | None
-    """Select nodes with this status, or with one of these statuses. As on the command line, `connected` is short for
-    `STATUS_CONNECTED`."""
+    """One or several statuses. `connected` is short for `STATUS_CONNECTED`."""
     region_id: str | None
-    """Select the nodes in this region, or with None, the nodes without a region."""
+    """Select the nodes in this region."""
     name_contains: str | None
     """Select nodes whose name contains this string, ignoring case. `%` and `_` match literally."""
     selector: Selector | None
     """Select nodes whose labels match a mapping such as `{"site": "ams"}`, or a string in Kubernetes' syntax such as
     `"site in (ams,fra),role=gateway,!retired"`."""
     lost: bool | None
-    """If True, select the nodes that `node_states.mark_lost` has marked and that have not reported since. If False,
-    select all others, including those that have never reported."""
+    """If True, select the nodes that are marked as lost. If False, select all others, including those that have never
+    reported.
+    """
 
 
 def check_mesh_id(mesh_id: str | EllipsisType | None) -> dict[str, str | None]:

@@ -11,8 +11,7 @@ from mesh_storage._mapping import validation
 from mesh_storage.errors import InvalidInputError
 
 Selector: TypeAlias = str | Mapping[str, str | Collection[str]]
-"""Selects nodes by label: a string such as `"site in (ams,fra),role=gateway,!retired"`, or a mapping from each key to
-its required value or to a collection of accepted values."""
+"""Selects nodes by label. See docs/labels.md."""
 
 _MAX_LENGTH = 16_384
 _MAX_REQUIREMENTS = 64

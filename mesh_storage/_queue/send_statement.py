@@ -68,9 +68,8 @@ def send_statement(
 ) -> sa.Insert:
     """Return a statement that stores a message and queues it for its receivers, in your own transaction.
 
-    Execute it without further values or parameters on a Session or a Connection, sync or async, with psycopg, psycopg2
-    or asyncpg. The message is sent only if that transaction commits. Receivers find it at their next poll, unless the
-    Session is that of a unit of work, whose commit wakes them.
+    Execute it without parameters on any Session or Connection of psycopg, psycopg2 or asyncpg. Receivers find it at
+    their next poll, unless the Session is that of a unit of work, whose commit wakes them.
 
     The arguments are those of `messages.send`. Unlike that method, the statement does not change `message`, and raises
     SQLAlchemy's `IntegrityError` if the id is taken, even by an identical message. A database that is distributed with

@@ -26,8 +26,7 @@ LEASE = timedelta(seconds=30)
 MAX_ATTEMPTS = 1_000_000
 _MAX_RECEIVERS = 10_000
 State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
-"""The state of an unacknowledged delivery: claimable now (`due`), claimable later (`delayed`), claimed (`leased`),
-blocked by an earlier delivery with the same key (`waiting`), or dead-lettered (`dead`)."""
+"""The state of an unacknowledged delivery. A `waiting` one is blocked by an earlier delivery with the same key."""
 _REASON_LENGTH = 10_000
 
 _MAX_LENGTH = 2_000
@@ -43,14 +42,13 @@ class Delivery:
     receiver: str
     """The name of the receiver."""
     attempts: int
-    """The number of times the delivery has been claimed, including the current claim."""
+    """The number of claims, including the current one."""
     token: int
-    """The token that identifies the lease. Each later claim of the same delivery gets a larger token."""
+    """The fencing token, which grows with each claim of the delivery."""
     leased_until: datetime | None
-    """The server time at which the lease expires, or None if the delivery is not leased."""
+    """The time at which the lease expires, or None."""
     key: str | None = None
-    """The ordering key, or None if order does not matter. Messages with the same key are delivered one at a time, in
-    the order they were sent."""
+    """The ordering key, or None."""
     reason: str | None = None
     """The reason why the delivery was dead-lettered."""
     dead_at: datetime | None = None
@@ -66,7 +64,7 @@ class Delivery:
 
 
 Claims: TypeAlias = Iterable[Delivery | str] | Delivery | str
-"""A claimed delivery, a receipt, or an iterable of deliveries and receipts."""
+"""Claimed deliveries or their receipts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,19 +74,17 @@ class Backlog:
     due: int
     """The number of deliveries that can be claimed now."""
     leased: int
-    """The number of claimed deliveries whose lease has not expired."""
+    """The number of claimed deliveries with a current lease."""
     delayed: int
-    """The number of deliveries that become due later, because they were sent with a delay or are awaiting a retry."""
+    """The number of deliveries that await their delay or a retry."""
     waiting: int
     """The number of deliveries that are waiting for an earlier delivery with the same ordering key."""
     dead: int
     """The number of dead-lettered deliveries."""
     oldest_due: timedelta | None
-    """How long the oldest due delivery has been due, or None if no delivery is due."""
+    """How long the oldest due delivery has been due, or None."""
     held: tuple[str, ...]
-    """Up to 1,000 ordering keys that are blocked because their first delivery failed, in send order. Later deliveries
-    with such a key wait until the failed delivery is retried or, if it was dead-lettered, until it is redriven or
-    deleted."""
+    """Up to 1,000 ordering keys that are blocked because their first delivery failed, in send order."""
 
 
 def get_message_id(delivery: Delivery) -> str:

@@ -26,17 +26,15 @@ class HardState:
     term: int
     """The latest term that the server has seen. It is never lower than the term of the last log entry."""
     vote: str | None
-    """The candidate that this server voted for in the current term, or None if it has not voted."""
+    """The candidate that has this term's vote, or None."""
     commit_index: int
     """The highest index known to be committed."""
     snapshot_index: int
     """The index just before the first log entry. Entries up to this index were compacted or deleted."""
     snapshot_term: int
-    """The term of the entry at `snapshot_index`. The value is 0 if the term is unknown, for example because another
-    application deleted the entry."""
+    """The term at `snapshot_index`, or 0 if that is unknown."""
     first_index: int
-    """The index at which the log starts. The value is `snapshot_index + 1` even if the log is currently empty, or 0 if
-    the log has never had an entry."""
+    """The index `snapshot_index + 1`, even for an empty log, or 0 if the log has never had an entry."""
     last_index: int
     """The index of the last entry, or `snapshot_index` if the log is empty."""
     last_term: int
@@ -52,7 +50,7 @@ class Snapshot:
     term: int
     """The term of the last log entry that the snapshot includes."""
     data: bytes
-    """The serialized state, in a format that only the state machine needs to understand."""
+    """The serialized state."""
 
 
 class StoredState(NamedTuple):

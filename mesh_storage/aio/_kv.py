@@ -239,7 +239,7 @@ class AsyncExpiringRepository(AsyncVersionedRepository[M]):
 
         Raises:
             NotFoundError: The key does not exist and `if_version` was not given.
-            ConflictError: The entry does not exist or has a different version. See the error's `actual` attribute.
+            ConflictError: The entry is missing or has another version.
         """
         if if_version is None:
             await super().delete(key)
@@ -255,8 +255,7 @@ class AsyncExpiringRepository(AsyncVersionedRepository[M]):
         """Set the entry to expire `ttl` from now, or never if `ttl` is None. The entry's version does not change.
 
         Raises:
-            ConflictError: The entry does not exist or its version is not `if_version`. See the error's `actual`
-                attribute.
+            ConflictError: The entry is missing or has another version.
         """
         validation.integer("if_version", if_version, 1)
         expected = {"key": self._statements.check_key.one(key), "expected_version": if_version}

@@ -114,17 +114,15 @@ class AsyncStorageView:
     ) -> AsyncStorageView:
         """Return a view with the same repositories, whose direct calls use these options.
 
-        A view shares the storage's connections, and does not need to be closed. An option that you omit keeps its
-        current value.
+        A view shares the storage's connections, and needs no closing. An omitted option keeps its current value.
 
         Args:
             timeout: The time limit for each attempt of a call, including the wait for a connection.
-            durability: With "relaxed", a write does not wait for the disk, so a server crash may lose the write.
+            durability: With "relaxed", the commit does not wait for the disk, so a server crash may lose it.
             replica: Whether to read from a replica. A view with `replica=True` rejects writes.
             max_lag: The maximum replication lag of a replica read.
             lease: A lease that must be held when a write commits. Reads do not check the lease.
-            within: How long to keep retrying a call, for example through a failover. As with `run`, a write is stored
-                once, even if the reply to its commit is lost.
+            within: How long to keep retrying a call. As with `run`, a write is stored once.
 
         Raises:
             InvalidInputError: An option is invalid.

@@ -35,7 +35,7 @@ class Progress:
 
 
 Report: TypeAlias = Callable[[Progress], None]
-"""A progress callback. If the callback raises an exception, the backup or restore is aborted."""
+"""A progress callback of a backup or restore."""
 
 
 def open_url(url: object, *, create: bool) -> closing[Server]:

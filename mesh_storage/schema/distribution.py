@@ -228,34 +228,25 @@ class Distribution:
 
 
 def distribute(url: str | URL | Settings | None = None, *, apply: bool = True) -> Distribution:
-    """Shard the message, delivery, result and node state tables across the Citus workers.
+    """Shard the queue and the node states across the Citus workers, and return the plan. See docs/citus.md.
 
-    The work is done in steps while other sessions keep running. Completed steps are skipped, so after a failure you can
-    call this function again to resume. Connect to the coordinator as the table owner.
+    After a failure, call it again to resume. A step that blocks other sessions waits at most 3 s for a lock, and is
+    retried for up to five minutes, whatever the settings say.
 
-    If `url` is omitted, the settings are read from the environment. The timeouts in the settings are meant for services
-    and do not apply here. A step waits at most 3 s for a lock if the wait blocks other sessions, and is retried for up
-    to five minutes.
+    If `url` is omitted, the settings are read from the environment.
 
     Args:
         url: The URL or `Settings` of the database.
-        apply: If False, only return the plan, without changing the database.
-
-    Returns:
-        The distribution plan as it was before any step ran.
+        apply: If False, only return the plan.
 
     Raises:
-        ConfigurationError: A server is not configured for distribution, or the database contains objects or rows that
-            cannot be distributed. The message lists every problem. Nothing was changed, with one exception. If a
-            message is sent to a receiver other than its `to_node` during the run, the distribution stops and a newly
-            built index remains.
+        ConfigurationError: A prerequisite is not met, so nothing was changed. If a message goes to a receiver other
+            than its `to_node` during the run, a newly built index remains.
         ConflictError: Another process is distributing the database.
-        SchemaMismatchError: The schema or one of its tables is missing, or the schema is not at this release's head
-            revision.
+        SchemaMismatchError: The schema is incomplete or not at the head revision.
         StorageTimeoutError: A step could not acquire its locks.
         UnavailableError: The database cannot be reached.
-        MeshStorageError: A step failed for any other reason. The message of a failed step contains the statement and
-            PostgreSQL's error. Earlier steps remain committed.
+        MeshStorageError: A step failed. Earlier steps remain committed.
     """
     url = as_secret_url(url)
     with opened(url) as server:

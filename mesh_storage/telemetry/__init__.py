@@ -48,8 +48,8 @@ class Telemetry:
             if provider is not None and not isinstance(provider, kind):
                 raise InvalidInputError(f"{name} must be a {kind.__name__}, not {type(provider).__name__}", field=name)
         self.meter_provider = meter_provider
-        """The provider that receives the metrics, or None for the global meter provider."""
+        """The provider of the metrics, or None for the global one."""
         self.tracer_provider = tracer_provider
-        """The provider that receives the spans, or None for the global tracer provider."""
+        """The provider of the spans, or None for the global one."""
         self.statistics = statistics
         """Whether each metrics collection also reads the server's statistics."""

@@ -1,12 +1,9 @@
 """Test support for applications: pytest fixtures that give each test a new PostgreSQL database, and model factories.
 
-Add `pytest_plugins = ["mesh_storage.testing"]` to the top-level `conftest.py`. The `mesh_storage` fixture is then an
-open storage, and the `mesh_storage_url` fixture is the URL of its database. An application that has its own tables
-overrides the `mesh_storage_prepare` fixture to create them.
+Add `pytest_plugins = ["mesh_storage.testing"]` to the top-level `conftest.py`. See docs/testing.md.
 
-The databases are copied from a template database on a temporary server in RAM. To use an existing server, set
-`MESH_STORAGE_TEST_URL` to a URL whose role has CREATEDB. With `MESH_STORAGE_TEST_DISTRIBUTE=1`, each database is
-distributed as a single-node Citus cluster, which requires Citus on the server and a superuser role.
+The databases are on a temporary server in RAM, or at `MESH_STORAGE_TEST_URL`. With `MESH_STORAGE_TEST_DISTRIBUTE=1`,
+each is distributed as a single-node Citus cluster, which requires Citus and a superuser.
 """
 
 from __future__ import annotations

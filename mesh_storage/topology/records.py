@@ -44,7 +44,7 @@ class Record:
     """One mesh, node or route of a file."""
 
     location: str
-    """The record's position in the file, such as `line 7`."""
+    """The record's position in the file."""
     values: dict[str, Any]
     """The validated values, by column name. A column that the file does not have is missing."""
     extra: dict[str, Any] | None = None
@@ -52,7 +52,7 @@ class Record:
     labels: dict[str, str | None] | None = None
     """The labels to set on a node, in addition to its other labels. None removes a label."""
     is_lenient: bool = False
-    """Whether the import may use the name as a missing address, skip the route, or ignore a guess, with a warning."""
+    """Whether the record was read with `strict=False`."""
     id: str | None = None
     """The id that another tool's table or JSON file gives the node."""
     repeated_name: str | None = None
@@ -74,13 +74,13 @@ class Topology:
     meshes: list[Record] = field(default_factory=list[Record])
     """The meshes that the file describes. A node can also name a mesh that is not listed here."""
     nodes: list[Record] = field(default_factory=list[Record])
-    """The nodes, in file order."""
+    """The nodes in file order."""
     routes: list[Record] = field(default_factory=list[Record])
     """The routes, in file order. `source` and `target` are node names."""
     warnings: list[str] = field(default_factory=list[str])
     """The parts of the file that were ignored or adjusted."""
     address_defaults_to_name: bool = False
-    """Whether a new node without an address gets its name as the address. This is true for lenient GraphML."""
+    """Whether a new node without an address gets its name as one."""
     mappings: list[str] = field(default_factory=list[str])
     """How the headers were mapped to columns, for each table that has other headers than ours."""
 
@@ -104,7 +104,7 @@ class Problem:
     """One part of a file that cannot be stored as it is written."""
 
     location: str
-    """The position in the file, such as `line 7`."""
+    """The position in the file."""
     column: str
     """The name of the column or attribute, if the problem concerns only one."""
     message: str
@@ -127,7 +127,7 @@ ALL_SKIPPED = Problem("all rows", "", "every row would be skipped; name the colu
 
 
 class InvalidFileError(InvalidInputError):
-    """A file has invalid rows, so nothing was stored. The message groups repeated problems."""
+    """A file has invalid rows, so nothing was stored."""
 
     problems: Sequence[Problem] = ()
     """All problems."""

@@ -24,7 +24,10 @@ import pytest
 
 import benchmarks.workloads
 from benchmarks import __main__ as command
-from benchmarks import disk, page
+from benchmarks import disk, page, readme
+from benchmarks.cost import release
+from benchmarks.cost.targets import CPU_RELEASE
+from benchmarks.fleet import report as fleet_report
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
 from benchmarks.harness.measurement import Measurement
@@ -141,10 +144,11 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
         page.main(arguments)
 
 
-def test_performance_page_names_only_the_measured_version():
-    named = re.findall(r"\b\d+\.\d+\.\d+\b", findings.PAGE.read_text())
-    assert named == [Report.from_json(page.RESULTS.read_text()).version]
-    assert named == [json.loads(findings.RESULTS.read_text())["version"]]
+def test_all_recorded_results_describe_the_version_that_the_performance_page_names():
+    named = set(re.findall(r"\b\d+\.\d+\.\d+\b", release.PAGE.read_text())) - {CPU_RELEASE}
+    assert named == {Report.from_json(page.RESULTS.read_text()).version}
+    assert named == {json.loads(findings.RESULTS.read_text())["version"]}
+    assert named == {result.version for result in fleet_report.load(readme.FLEET_RESULTS)}
 
 
 def test_page_command_reports_missing_results_and_rejects_quick_runs(page_copy: Path, tmp_path: Path) -> None:

@@ -47,7 +47,7 @@ def test_recording_one_measurement_keeps_the_others(monkeypatch, tmp_path):
     assert "| Writers |" in findings.PAGE.read_text()
 
 
-def test_performance_page_shows_the_recorded_findings():
+def test_benchmark_page_shows_the_recorded_findings():
     recorded = [finding for group in findings.load().values() for finding in group]
     assert findings.format_table(recorded) in findings.PAGE.read_text()
 

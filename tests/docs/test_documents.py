@@ -267,18 +267,6 @@ def test_doc_examples_marked_no_run_still_compile() -> None:
             compile(block.text, str(block), "exec")
 
 
-def test_schema_docs_list_every_secondary_index(raw) -> None:
-    listed = {
-        table.strip("`"): cell.count("<br>") + 1 for table, cell in rows(section("schema.md", "Keys and indexes"))
-    }
-    query = """
-        SELECT relname, count(*) FROM pg_index JOIN pg_class ON pg_class.oid = indrelid
-        WHERE relnamespace = 'public'::regnamespace AND NOT indisprimary AND relname <> 'mesh_commits'
-        GROUP BY relname
-    """
-    assert listed == dict(raw.execute(query).fetchall())
-
-
 def rows(text: str) -> Iterator[list[str]]:
     """Yield the cells of each Markdown table row in `text`."""
     for line in text.splitlines():

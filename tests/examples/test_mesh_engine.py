@@ -8,6 +8,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import textwrap
 from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -118,7 +119,7 @@ def probe_detour(example: Any, storage: MeshStorage) -> list[Any]:
 def test_mesh_engine_prints_the_documented_output_and_no_warning() -> None:
     ran = subprocess.run([sys.executable, EXAMPLES / "mesh_engine.py"], capture_output=True, text=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, "")
-    assert f"```text\n{ran.stdout}```" in (EXAMPLES.parent / "docs" / "mesh-engine.md").read_text()
+    assert f"prints:\n\n{textwrap.indent(ran.stdout, '    ')}\n" in (EXAMPLES / "mesh_engine.py").read_text()
 
 
 @pytest.mark.heavy

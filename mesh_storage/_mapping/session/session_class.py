@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would requir
 
 S = TypeVar("S")
 SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
-"""A subclass of `Session` or `AsyncSession`, a `sessionmaker` or an `async_sessionmaker`."""
+"""A session class or factory."""
 
 _WRITE_EVENTS = {
     *("before_flush", "after_flush", "after_flush_postexec", "after_bulk_update", "after_bulk_delete"),

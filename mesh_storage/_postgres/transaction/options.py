@@ -16,7 +16,7 @@ from mesh_storage.models import StateEntry
 _RESOLUTION_S = 0.001
 
 Isolation = Literal["read committed", "repeatable read", "serializable"]
-"""The isolation levels (PostgreSQL manual, "Transaction Isolation")."""
+"""The isolation levels."""
 Durability = Literal["strict", "relaxed"]
 """Whether `commit()` waits for the commit to reach the disk (`strict`) or returns earlier (`relaxed`)."""
 

@@ -33,7 +33,7 @@ class Result:
     reason: str | None
     """The reason why the delivery was dead-lettered."""
     at: datetime | None
-    """The server time when the delivery was acknowledged, expired or was dead-lettered. None while it is pending."""
+    """When the delivery was acknowledged, expired or died, or None while it is pending."""
 
 
 def insert_outcomes(clock: str, *, at: str = "NULL", copied: Mapping[str, str] | None = None) -> InsertTemplate:

@@ -156,7 +156,7 @@ class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
 
 
 class AsyncCached:
-    """Read-only repositories backed by a Redis read-through cache. See `MeshStorage.cached`."""
+    """Read-only repositories in Redis, with the same results and errors as the uncached ones."""
 
     def __init__(self, reader: AsyncReader) -> None:
         self._reader = reader
@@ -179,7 +179,7 @@ class AsyncCached:
         return self._reader.closed
 
     async def close(self) -> None:
-        """Close the Redis connections and stop polling for changes. Later reads raise `ClosedError`."""
+        """Close the cache, so that later reads raise `ClosedError`."""
         await self._reader.close()
 
     async def __aenter__(self) -> Self:

@@ -29,12 +29,11 @@ _LONGEST_WAIT_S = 1.0
 
 
 class AsyncMirror(Mirrored):
-    """An in-memory mapping of objects by key. See `MeshStorage.mirror`.
+    """An in-memory mapping of objects by key.
 
     A mirror of several tables maps each table's name in `aggregates` to such a mapping.
 
-    Any thread or task may read a mirror. Copy a mirror with `dict(mirror.items())`, which reads one snapshot.
-    `dict(mirror)` looks up each key separately, so its result can mix two snapshots.
+    Any thread or task may read it. Copy it with `dict(mirror.items())`, because `dict(mirror)` can mix two snapshots.
     """
 
     def __init__(self, watch: AsyncWatch, aggregates: Iterable[Watchable]) -> None:
@@ -58,7 +57,7 @@ class AsyncMirror(Mirrored):
         """Maps each thread or task that has waited for a change to the event that signals the next change."""
 
     def snapshot(self) -> Snapshot:
-        """Return an immutable snapshot of the current content, for several lookups that must be consistent.
+        """Return an immutable snapshot, for several lookups that must be consistent.
 
         Raises:
             ClosedError: This process is a forked child.
@@ -85,7 +84,7 @@ class AsyncMirror(Mirrored):
     async def wait(self, timeout: Duration | None = None) -> bool:
         """Wait for a change since this thread or task last waited, and return whether a change occurred.
 
-        A change between two calls is not missed. The first call reports changes since the start of the `with` block.
+        The first call reports changes since the start of the `with` block.
 
         Args:
             timeout: The maximum time to wait, up to one year. None waits indefinitely.

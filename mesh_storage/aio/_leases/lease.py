@@ -37,7 +37,7 @@ _MIN_ATTEMPT_S = 1.0
 
 
 class AsyncLease:
-    """A named lease, held by one process at a time. See `MeshStorage.lease`.
+    """A named lease, held by one process at a time.
 
     `held` and `token` may be read by any thread or task.
     """
@@ -68,9 +68,9 @@ class AsyncLease:
 
     @property
     def held(self) -> bool:
-        """Whether the lease is definitely held. False as soon as it may have been lost, and in a forked child.
+        """Whether the lease is definitely held by this process.
 
-        It also turns false when `lead` is stopped, so that `work` returns.
+        It turns false as soon as the lease may have been lost, or `lead` is stopped.
         """
         term = self._term
         return term is not None and term.left > 0 and not term.is_stopping
@@ -79,7 +79,7 @@ class AsyncLease:
     def token(self) -> int:
         """The fencing token, for resources that `begin(lease=...)` cannot protect.
 
-        The token is the version of the lease's state entry, and is larger for each later holder.
+        It is the version of the lease's entry, and larger for each later holder.
 
         Raises:
             MeshStorageError: The lease was never acquired.

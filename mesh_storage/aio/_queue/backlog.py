@@ -38,15 +38,14 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         after: str | None = None,
         limit: int = 100,
     ) -> Page[Delivery]:
-        """Return a page of unacknowledged deliveries, in the order in which they were sent.
+        """Return a page of unacknowledged deliveries in send order.
 
         Args:
-            receiver: The receiver whose deliveries to list, or None for all receivers.
-            state: List only deliveries in this state: `due`, `delayed`, `leased`, `waiting` (for an earlier delivery
-                with the same key) or `dead`.
+            receiver: The receiver whose deliveries to list.
+            state: The `State` of the deliveries to list.
             newest_first: Whether to list the most recently sent deliveries first.
             after: The cursor from a previous page with the same sort order.
-            limit: The maximum number of deliveries to return, up to 10,000.
+            limit: At most 10,000.
 
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
@@ -69,9 +68,8 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
     async def results(self, message_id: str, *, after: str | None = None, limit: int = 100) -> Page[Result]:
         """Return one page of a message's outcomes, for up to `limit` (at most 10,000) receivers in name order.
 
-        Names are compared by code point, whatever the database's collation is.
-        To cover all receivers, use `stream_results` or `count_results`. Cancelled deliveries and deliveries that were
-        acknowledged without a result are not listed. The page is empty if the message was deleted.
+        Names are compared by code point. The results omit deliveries that were cancelled or acknowledged without a
+        result, and those of a deleted message.
         """
         return await self._paginate_results(message_id).page(after, limit)
 

@@ -71,16 +71,14 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
     ) -> list[Delivery]:
         """Claim up to `limit` (at most 10,000) due deliveries, earliest due time first.
 
-        After the commit, no other worker can claim these deliveries until their leases expire. A delivery that was
-        already claimed `max_attempts` times without being acknowledged is dead-lettered instead.
+        After the commit, they are yours until their leases expire. A delivery that was already claimed `max_attempts`
+        times is dead-lettered instead.
 
-        `receiver` is one name or up to 10,000 names. Claiming for several receivers takes a single statement. In a
-        distributed database, it takes one statement for each receiver that has due deliveries. A claim never waits for
-        a row lock: it skips the deliveries and ordering keys that other transactions have locked. It also skips the
-        receivers on a failed Citus worker, as long as the worker of another receiver is available.
+        `receiver` is one name or up to 10,000 names, which take one statement, or on Citus one for each receiver with
+        due deliveries. A claim skips locked deliveries and ordering keys.
 
-        With `wait`, a direct call is a long poll. The call returns as soon as it has claimed a delivery, or returns an
-        empty list after `wait`. A waiting call holds no connection. A unit of work does not accept `wait`.
+        With `wait`, which only a direct call accepts, the call is a long poll: it waits that long for a delivery,
+        without holding a connection.
 
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.
@@ -104,11 +102,11 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
     ) -> AsyncDeliveryIterator:
         """Iterate over deliveries as they become due. Call it on a storage or a view, not on a unit of work.
 
-        The iterator claims one delivery each time you ask for the next, so leaving the loop strands nothing. Settle
-        each delivery with `ack`, `nack` or `bury`. Otherwise, it returns when its lease expires.
+        The iterator claims a delivery only when you ask for one, so leaving the loop strands nothing. Settle each with
+        `ack`, `nack` or `bury`.
 
-        While it waits, the iterator holds no connection. It waits through outages, raises permanent errors such as a
-        missing privilege, and ends when `end_long_polls` is called or the storage is closed.
+        It waits through outages, holds no connection meanwhile, and ends with `end_long_polls` or when the storage is
+        closed.
 
         Args:
             receiver: One receiver name, or up to 10,000 names.

@@ -46,20 +46,17 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     async def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
         """Acknowledge deliveries as processed.
 
-        Call this in the same unit of work as the deliveries' effects, so that the effects are committed only once.
-        Returns False if nothing changed, for example when the same result is acknowledged a second time. In that case,
-        do not apply the effects again.
+        Call this in the unit of work of their effects. If it returns False, nothing changed, so do not apply the
+        effects again.
 
         Args:
             deliveries: One or several deliveries, or their receipts.
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
-            result: A result of up to 256 MiB, which `results` returns. If a result is given, repeating the
-                acknowledgment with the same result does not raise an error.
+            result: A result of up to 256 MiB, which `results` returns. You may repeat the call with the same result.
 
         Raises:
-            ConflictError: A lease expired or another worker claimed the delivery, a delivery does not belong to
-                `receiver`, or a delivery was acknowledged with a different result. The unit of work must be rolled
-                back.
+            ConflictError: A delivery has lost its lease, belongs to another receiver, or has a different result. The
+                unit of work must be rolled back.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         checked_result = None if result is None else validation.content("result", result)
@@ -83,8 +80,8 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     async def nack(self, deliveries: Claims, *, delay: Duration | None = None, receiver: str | None = None) -> None:
         """Requeue deliveries, so that they are delivered again after a delay.
 
-        By default, the delay is 1 s after the first attempt and doubles with each further attempt, up to 5 minutes.
-        Random jitter then shortens the default delay by up to half.
+        The default delay starts at 1 s, and doubles with each attempt up to 5 minutes. Random jitter shortens it by up
+        to half.
 
         Args:
             deliveries: One or several deliveries, or their receipts.
@@ -92,7 +89,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
 
         Raises:
-            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
+            ConflictError: A delivery has lost its lease, or belongs to another receiver.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         fixed = None if delay is None else check_delay(delay)
@@ -114,7 +111,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
 
         Raises:
-            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
+            ConflictError: A delivery has lost its lease, or belongs to another receiver.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         extended: list[Delivery] = []
@@ -132,15 +129,13 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     async def bury(self, deliveries: Claims, reason: str, *, receiver: str | None = None) -> None:
         """Dead-letter the deliveries, recording `reason` (at most 10,000 characters).
 
-        A dead delivery continues to block later messages with the same receiver and key.
-
         Args:
             deliveries: One or several deliveries, or their receipts.
             reason: The explanation that `dead` and `results` return.
             receiver: The receiver that the deliveries must belong to. Pass it with receipts, which can be forged.
 
         Raises:
-            ConflictError: A lease was lost, as for `ack`, or a delivery does not belong to `receiver`.
+            ConflictError: A delivery has lost its lease, or belongs to another receiver.
             InvalidInputError: An argument is invalid. The error names the argument.
         """
         for group in await self._group_for_statement(deliveries, receiver):

@@ -113,11 +113,7 @@ class AsyncChangeReader:
 
 
 class AsyncChangeRepository:
-    """The change feed, which reports the changes made by any writer.
-
-    It covers `meshes`, `nodes`, `routes`, `state`, `runtime_config`, `routing_table` and watched application tables.
-    For `node_states`, it reports when a node is lost and when it comes back.
-    """
+    """The change feed, which reports the changes made by any writer."""
 
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
@@ -126,20 +122,15 @@ class AsyncChangeRepository:
     async def since(self, cursor: str | None, aggregates: Iterable[Watchable], prefix: str = "") -> Batch:
         """Return the latest change of each key since `cursor`, or all current entries if `cursor` is None.
 
-        One statement reads the whole batch into memory from a single snapshot. At "repeatable read" and "serializable",
-        this is the transaction's snapshot. Use `storage.watch` to read a large batch in parts.
+        It reads the whole batch into memory from one snapshot, which above READ COMMITTED is the transaction's.
 
         Args:
-            cursor: The cursor of an earlier batch, or None.
-            aggregates: Repository names such as `["state", "runtime_config"]`, or names of application tables for which
-                a migration has called `schema.watch_table`. Pass a model instead of a name to get its instances as
-                entries.
-            prefix: Return only the keys that start with this prefix. The state of periodic tasks is left out, unless it
-                begins with `mesh_storage/`.
+            cursor: The cursor of an earlier batch.
+            aggregates: The tables, as for `watch`.
+            prefix: The prefix of the keys to include.
 
         Raises:
-            CompactedError: The changes since the cursor are no longer retained, or the cursor predates a restore, a
-                TRUNCATE or a failover. Start again with `cursor=None`.
+            CompactedError: The cursor is outdated, as for `watch`.
             ConfigurationError: The server is a standby.
             InvalidInputError: An argument is invalid, or this unit of work has already written to a table that can be
                 watched.
@@ -151,8 +142,8 @@ class AsyncChangeRepository:
     async def cursor(self) -> str:
         """Return a cursor for the current position, from which `since` returns the changes committed later.
 
-        At "repeatable read" or "serializable", the cursor matches the transaction's snapshot. You can therefore list a
-        table in that transaction and then follow the changes from the cursor without missing any.
+        Above READ COMMITTED, it matches the transaction's snapshot, so you can list a table there and then miss no
+        change.
 
         Raises:
             ConfigurationError: The server is a standby.

@@ -48,8 +48,7 @@ class AsyncRouteRepository(AsyncModelRepository[RouteT]):
 
         Args:
             node_id: The id of the node.
-            direction: `"out"` for the routes that start at the node, `"in"` for those that end there, or `"both"`.
-                The node's bidirectional routes are always included.
+            direction: `"out"`, `"in"` or `"both"`. Bidirectional routes are always included.
         """
         return await self._read_routes(check_direction(direction), {"a": validation.text("node_id", node_id, 255)})
 

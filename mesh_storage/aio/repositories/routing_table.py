@@ -70,8 +70,8 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     async def replace_all(self, routes: Mapping[str, JSON], *, prefix: str = "") -> None:
         """Atomically replace the routes whose destination starts with `prefix`, or by default the whole table.
 
-        Readers see either the old or the new routes. Unchanged routes are not rewritten. Without a prefix, other
-        writers of the table wait until this unit of work ends. With one, only replacements of overlapping prefixes do.
+        Unchanged routes are not rewritten. Replacements of overlapping prefixes wait until this unit of work ends, and
+        without a prefix, all writers do.
 
         Raises:
             InvalidInputError: A destination does not start with `prefix`.

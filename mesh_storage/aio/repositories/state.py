@@ -49,13 +49,11 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
         Args:
             key: The key, of 1 to 255 characters.
             value: The value, of up to 256 MiB.
-            if_version: Store the value only if the entry has this version. Pass 0 to require that the key does not
-                exist.
-            ttl: The time from now after which the entry expires. If None, the entry never expires.
+            if_version: The version that the entry must have, or 0 if it must not exist.
+            ttl: The time until the entry expires, or None for never.
 
         Raises:
-            ConflictError: The entry is missing or its version does not match `if_version`. See the error's `actual`
-                attribute.
+            ConflictError: The entry is missing or has another version.
         """
         return await self._put_if(key, value, if_version, ttl)
 
@@ -68,13 +66,11 @@ class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
     async def check(self, key: str, *, version: int) -> None:
         """Check that the entry has this version, and lock it against changes until the unit of work ends.
 
-        Use this to fence the writes of a lease holder (see `MeshStorage.lease`). The lock blocks all writers of the
-        entry, including lease renewal. If the unit of work then stays idle for longer than the entry's remaining TTL,
-        the server terminates it, so that a stalled process does not block other processes.
+        The lock blocks all writers of the entry, including a lease's renewal. The server therefore ends a unit of work
+        that then stays idle for longer than the entry's remaining TTL.
 
         Raises:
-            ConflictError: The entry does not exist or has a different version. The error's `actual` and `holder`
-                attributes give the current version and value.
+            ConflictError: The entry is missing or has another version. The error's `holder` is its current value.
         """
         validation.integer("version", version, 1)
         parameters = {"key": self._statements.check_key.one(key), "version": version}

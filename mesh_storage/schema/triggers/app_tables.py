@@ -45,10 +45,9 @@ class Operations(Protocol):
 def watch_table(op: Operations, table: str) -> None:
     """Start logging all changes to an application table, so that `watch` and `changes.since` accept the table's name.
 
-    Call this function in an application migration; it also works with `--sql`. The function reads no rows, but it waits
-    for transactions that are writing to the table. The wait is limited by the migration's `lock_timeout`, or to 5
-    seconds if no timeout is set. A migration that changes the primary key, or the name or type of a key column, must
-    call this function again. Otherwise, writes or watches will fail.
+    Call it in a migration, also with `--sql`. It reads no rows, but waits for the table's writers, up to the
+    migration's `lock_timeout` or else 5 s. After changing the primary key or a key column's name or type, call it
+    again, or writes and watches fail.
 
     Args:
         op: Alembic's `op`.
@@ -56,13 +55,10 @@ def watch_table(op: Operations, table: str) -> None:
             schema.
 
     Raises:
-        InvalidInputError: The table does not exist, is a library table or a partition, or has no primary key. Also
-            raised if a key column has a type whose text format depends on session settings, such as float, bytea,
-            interval or money.
-        ConfigurationError: The current role is not allowed to write to the change log. The message contains the GRANT
-            statement to run.
-        SchemaMismatchError: The mesh_storage schema is too old to watch application tables, or is not on the
-            `search_path`.
+        InvalidInputError: The table is missing, a library table or a partition, or has no suitable primary key. See
+            docs/watching.md.
+        ConfigurationError: The role may not write to the change log.
+        SchemaMismatchError: The library's schema is too old or not on the `search_path`.
     """
     if table in REPOSITORIES:
         raise InvalidInputError(
@@ -78,8 +74,7 @@ def unwatch_table(op: Operations, table: str) -> None:
 
     Args:
         op: Alembic's `op`.
-        table: The table name, in the same form as for `watch_table`. It is not an error if the table is not being
-            watched.
+        table: The name as for `watch_table`. The table does not have to be watched.
 
     Raises:
         InvalidInputError: The table does not exist.
