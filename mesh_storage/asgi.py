@@ -125,8 +125,8 @@ async def _read_until_disconnect(receive: Callable[[], Awaitable[Mapping[str, An
 def end_polls_on_signal(storage: AsyncMeshStorage) -> Generator[None]:
     """Call `storage.end_long_polls()` on SIGTERM or SIGINT during the block, and then the server's signal handler.
 
-    Use it around the `yield` of your lifespan, because a server waits for its open requests before it continues there.
-    Outside the main thread, as under a test client, this function does nothing.
+    Use it around the `yield` of your lifespan, because code after it runs only once all requests have ended. Outside
+    the main thread, as under a test client, this function does nothing.
 
     The signal also pauses the garbage collector for 10 s, because collections would delay the closing of thousands of
     connections by several seconds.

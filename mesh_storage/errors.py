@@ -92,10 +92,7 @@ class ConflictError(MeshStorageError):
         self.holder = holder
         """The current holder of a lease that could not be acquired or was lost, or None."""
         self.compared = compared
-        """Identifies the object and the expected version in a version conflict.
-
-        A retry that expects the same version will fail again.
-        """
+        """Identifies the object and the expected version in a version conflict."""
 
 
 class InvalidInputError(MeshStorageError, ValueError):

@@ -26,7 +26,9 @@ LEASE = timedelta(seconds=30)
 MAX_ATTEMPTS = 1_000_000
 _MAX_RECEIVERS = 10_000
 State: TypeAlias = Literal["due", "delayed", "leased", "waiting", "dead"]
-"""The state of an unacknowledged delivery. A `waiting` one is blocked by an earlier delivery with the same key."""
+"""The state of an unacknowledged delivery. A `delayed` one may await a retry, and a `waiting` one is blocked by its
+key.
+"""
 _REASON_LENGTH = 10_000
 
 _MAX_LENGTH = 2_000

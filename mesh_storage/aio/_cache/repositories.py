@@ -156,7 +156,7 @@ class AsyncCachedRoutingTable(AsyncCachedRepository[RoutingEntry]):
 
 
 class AsyncCached:
-    """Read-only repositories in Redis, with the same results and errors as the uncached ones."""
+    """Read-only repositories in Redis, which work like the uncached ones but may lag."""
 
     def __init__(self, reader: AsyncReader) -> None:
         self._reader = reader

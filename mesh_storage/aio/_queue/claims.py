@@ -77,8 +77,8 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         `receiver` is one name or up to 10,000 names, which take one statement, or on Citus one for each receiver with
         due deliveries. A claim skips locked deliveries and ordering keys.
 
-        With `wait`, which only a direct call accepts, the call is a long poll: it waits that long for a delivery,
-        without holding a connection.
+        With `wait`, which only a direct call accepts, the call is a long poll: it waits up to that long without a
+        connection, and may return `[]`.
 
         Raises:
             InvalidInputError: An argument is invalid. The error names the argument.

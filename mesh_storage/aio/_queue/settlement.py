@@ -46,7 +46,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     async def ack(self, deliveries: Claims, *, receiver: str | None = None, result: bytes | None = None) -> bool:
         """Acknowledge deliveries as processed.
 
-        Call this in the unit of work of their effects. If it returns False, nothing changed, so do not apply the
+        Call this in the unit of work that applies them. If it returns False, nothing changed, so do not apply the
         effects again.
 
         Args:

@@ -70,8 +70,7 @@ class AsyncRoutingTableRepository(AsyncVersionedRepository[RoutingEntry]):
     async def replace_all(self, routes: Mapping[str, JSON], *, prefix: str = "") -> None:
         """Atomically replace the routes whose destination starts with `prefix`, or by default the whole table.
 
-        Unchanged routes are not rewritten. Replacements of overlapping prefixes wait until this unit of work ends, and
-        without a prefix, all writers do.
+        Unchanged routes are not rewritten. Without a prefix, other writers wait for the commit.
 
         Raises:
             InvalidInputError: A destination does not start with `prefix`.

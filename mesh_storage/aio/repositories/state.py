@@ -35,7 +35,8 @@ LOCK_HELD = Statement(
 class AsyncStateRepository(AsyncExpiringRepository[StateEntry]):
     """The repository of the shared state.
 
-    The keys of periodic tasks begin with `mesh_storage/`. A `prefix` covers them only if it begins with that text too.
+    The keys of periodic tasks begin with `mesh_storage/`. A `prefix`, also a watch's, covers them only if it begins
+    with that text too.
     """
 
     _statements = STATE
