@@ -23,6 +23,9 @@ TESTS = {
         "tests/queue",
         "tests/nodes",
         "tests/kv",
+        "tests/raft/test_consensus_log.py",
+        "tests/raft/test_races.py",
+        "tests/raft/test_store.py",
     ),
     # `citus_direct` does not affect units of work, consumers or the coordinator's tables.
     "direct": (

@@ -299,6 +299,7 @@ class Log:
         The result row starts with three flags: the state row was as expected, the request is allowed, and the previous
         entry exists. The flags are followed by the first index with a conflicting term, and by the group's state.
         `:previous_index` is compared with the last index first, because a leader usually appends at the end of the log.
+        Entries are deleted by index, because Citus runs the parts of this statement separately and rejects `ctid` then.
         """
         return _statement(
             f"""
@@ -336,7 +337,7 @@ class Log:
                 RETURNING state.version, {", ".join(f"state.{name}" for name in _NAMES)}
             ),
             cut AS (
-                {self._delete("BETWEEN (SELECT cut_from FROM plan) AND (SELECT last_index FROM plan)")}
+                DELETE {self._entries} = ANY(ARRAY(SELECT generate_series(cut_from, last_index) FROM plan))
                 AND EXISTS (SELECT FROM saved) RETURNING 1
             ),
             added AS (
