@@ -27,7 +27,7 @@ _MAX_KEYS = 100_000
 # position see the same data. Every commit increases the position of later snapshots. In this module, a "history" is a
 # period during which snapshot positions can be compared. A new history starts after a restore, copy, failover, server
 # start or crash recovery, because transaction IDs may then be reused. Each schema and each role has its own
-# history too, so that nobody reads an entry from other tables or with another role's privileges.
+# history too, so that no caller reads an entry from other tables or with another role's privileges.
 _MAX_CHANGES = 10_000
 """Maximum number of changes to read. If there are more changes, all keys are treated as changed."""
 

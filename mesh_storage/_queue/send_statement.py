@@ -69,7 +69,7 @@ def send_statement(
     """Return a statement that stores a message and queues it for its receivers, in your own transaction.
 
     Execute it without parameters on any Session or Connection of psycopg, psycopg2 or asyncpg. Receivers find it at
-    their next poll, unless the Session is that of a unit of work, whose commit wakes them.
+    their next poll, unless you use `uow.session`, whose commit wakes them.
 
     The arguments are those of `messages.send`. Unlike that method, the statement does not change `message`, and raises
     SQLAlchemy's `IntegrityError` if the id is taken, even by an identical message. A database that is distributed with

@@ -133,8 +133,9 @@ def break_nodes(storage, raw, nodes, wave):
 @pytest.mark.heavy
 @pytest.mark.one_server
 def test_replacement_leaves_no_failed_call_inherited_command_or_alert(storage, raw):
+    raw.execute("CREATE TABLE tokens (node_id text PRIMARY KEY REFERENCES nodes ON DELETE CASCADE)")
+    raw.execute("GRANT SELECT, INSERT ON tokens TO PUBLIC")
     with storage.begin() as uow:
-        Base.metadata.create_all(uow.session.connection())
         nodes = uow.nodes.add_many(Node(name=f"gw-{n}", ip_address="192.0.2.1") for n in range(SIZE + 3 * REPLACED))
         uow.repository(Token).add_many(Token(node_id=node.id) for node in nodes)
 

@@ -105,7 +105,7 @@ def check_class(entity: Any, row: dict[str, Any]) -> None:
 
 
 def _lock_deferred_keys(session: Session, entity: Any, by: Names, keys: Collection[str]) -> None:
-    """Make concurrent calls take turns if only the commit would report that both have inserted a key."""
+    """Serialize concurrent calls if only the commit would report that both have inserted a key."""
     model = model_of(entity.__class__)
     if keys and preparer_of(model).columns.deferred.intersection(by):
         hashes = sorted({crc32(key.encode()) % _MAX_LOCKS for key in keys})
