@@ -7,9 +7,10 @@ import gc
 import inspect
 import itertools
 import os
+import sys
 import time
-from collections.abc import AsyncGenerator, Callable, Collection
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Collection, Generator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -159,6 +160,21 @@ async def _time_requests(pipe: Connection, api: str) -> None:
 def _serve(pipe: Connection, api: str) -> None:
     os.environ["MESH_STORAGE_NOTIFY"] = "false"  # benchmarks.notify has the limits for notifications.
     asyncio.run(_time_requests(pipe, api))
+
+
+@contextmanager
+def use_one_core() -> Generator[None]:
+    """Keep the processes that start in this block on one core, if the system is Linux.
+
+    The scheduler places two releases' processes differently. Calls with equal instructions then took 0.73 to 1.53 times
+    the CPU.
+    """
+    with ExitStack() as stack:
+        if sys.platform == "linux":
+            cores = os.sched_getaffinity(0)
+            stack.callback(os.sched_setaffinity, 0, cores)
+            os.sched_setaffinity(0, [max(cores)])
+        yield
 
 
 def _time_round(pipe: Connection, name: str, form: str) -> float:

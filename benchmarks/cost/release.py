@@ -28,7 +28,7 @@ LABELS = {
 def main() -> None:
     """Time the sync API, and print and record the table."""
     with_session = [call for call in LABELS if CPU_LIMITS[call].baseline == SESSION]
-    with extract_release(CPU_COMMIT) as release:
+    with extract_release(CPU_COMMIT) as release, cpu.use_one_core():
         sessions = cpu.measure("sync", with_session, release)
         releases = cpu.measure("sync", LABELS, release, baseline=CPU_RELEASE)
     ratios = {call: f"{ours / theirs:.2f}" for call, (ours, theirs) in sessions.items()}
