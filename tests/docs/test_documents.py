@@ -305,7 +305,7 @@ def test_reference_tool_detects_and_regenerates_stale_docs(tmp_path: Path) -> No
 
 def test_documented_model_limits_match_database_check_constraints(mesh_storage_url: str) -> None:
     assert len(MODELS) == len(AGGREGATES)
-    attribute = re.compile(r"^- `(\w+): [^`]*` \((?:column `(\w+)`)?(.*?)\): ", re.MULTILINE)
+    attribute = re.compile(r"^- `(\w+): [^`]*` \((?:column `(\w+)`)?(.*?)\)(?:: |$)", re.MULTILINE)
     common = attribute.findall(section("reference/models.md", "Common attributes"))
     with psycopg.connect(mesh_storage_url) as connection:
         for name, model in MODELS.items():
