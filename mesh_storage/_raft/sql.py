@@ -300,6 +300,7 @@ class Log:
         entry exists. The flags are followed by the first index with a conflicting term, and by the group's state.
         `:previous_index` is compared with the last index first, because a leader usually appends at the end of the log.
         Entries are deleted by index, because Citus runs the parts of this statement separately and rejects `ctid` then.
+        The indexes are a range, because with an array, PostgreSQL 15 and 16 may read the whole log of the group.
         """
         return _statement(
             f"""
@@ -337,7 +338,7 @@ class Log:
                 RETURNING state.version, {", ".join(f"state.{name}" for name in _NAMES)}
             ),
             cut AS (
-                DELETE {self._entries} = ANY(ARRAY(SELECT generate_series(cut_from, last_index) FROM plan))
+                DELETE {self._entries} BETWEEN (SELECT cut_from FROM plan) AND (SELECT last_index FROM plan)
                 AND EXISTS (SELECT FROM saved) RETURNING 1
             ),
             added AS (
