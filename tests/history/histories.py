@@ -3,6 +3,7 @@
 from functools import partial
 
 from tests.history.background import fill, list_tables
+from tests.support.processes import eventually
 
 _FORMER_SIZE = 1000
 _SKEWED_SIZE = 300
@@ -14,6 +15,10 @@ def delete_rows(admin, keep=0):
         admin.execute(f"DELETE FROM {table} WHERE ctid <> ALL (ARRAY(SELECT ctid FROM {table} LIMIT {keep}))")
     # The triggers have logged those deletions.
     admin.execute(f"DELETE FROM mesh_changes WHERE ctid <> ALL (ARRAY(SELECT ctid FROM mesh_changes LIMIT {keep}))")
+    # Scans count the deleted rows while an older transaction runs, even one of another test in another database.
+    (now,) = admin.execute("SELECT pg_current_xact_id()::text").fetchone()
+    are_dead = "SELECT pg_snapshot_xmin(pg_current_snapshot()) > %s::xid8"
+    assert eventually(lambda: admin.execute(are_dead, [now]).fetchone() == (True,))
 
 
 def truncate(admin):
