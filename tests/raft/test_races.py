@@ -12,8 +12,17 @@ from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy import text
 
-from mesh_storage import ConflictError, InvalidInputError, MeshStorage, NotFoundError, SerializationError, UnitOfWork
+from mesh_storage import (
+    ConflictError,
+    InvalidInputError,
+    MeshStorage,
+    MeshStorageError,
+    NotFoundError,
+    SerializationError,
+    UnitOfWork,
+)
 from tests.support import reusable_database, sync_api
 from tests.support.helpers import LAST
 from tests.support.processes import eventually
@@ -103,12 +112,12 @@ def test_install_snapshot_waits_for_concurrent_append_then_replaces_log(storage:
     assert storage.run(lambda uow: uow.consensus_log.hard_state()).snapshot_term == 2
 
 
-@pytest.mark.parametrize("how", ["compact", "delete_range"])
+@pytest.mark.parametrize(("how", "commit_index"), [("compact", 100), ("delete_range", 100), ("delete_range", 0)])
 def test_log_append_does_not_wait_for_compaction_to_delete_entries(
-    storage: MeshStorage, mesh_storage_url: str, how: str
+    storage: MeshStorage, mesh_storage_url: str, how: str, commit_index: int
 ) -> None:
     """Another transaction locks one of the entries, so the deletion is still running during the append."""
-    storage.run(message("", 1, 0, 0, log(1, *range(1, 101)), 100))
+    storage.run(message("", 1, 0, 0, log(1, *range(1, 101)), commit_index))
     works: dict[str, Work] = {
         "compact": lambda uow: uow.consensus_log.compact(50),
         "delete_range": lambda uow: uow.consensus_log.delete_range(1, 50),
@@ -245,3 +254,73 @@ def test_log_stays_contiguous_under_concurrent_appends_and_deletes(storage: Mesh
             for (term, index), (next_term, next_index) in itertools.pairwise(stored(uow)):
                 assert next_index == index + 1
                 assert next_term >= term
+
+
+def replace_entries(name, start, indexes):
+    def replace(uow):
+        uow.consensus_log.group(name).delete_range(start, LAST)
+        uow.consensus_log.group(name).append_many(log(2, *indexes))
+
+    return replace
+
+
+@GROUPS
+@pytest.mark.parametrize(("start", "last", "expected"), [(5, 9, [8, 9]), (5, 6, []), (7, 9, [8, 9]), (7, 7, [])])
+def test_blocked_deletion_of_uncommitted_prefix_deletes_the_entries_that_replaced_it(
+    storage, name, start, last, expected
+):
+    group = storage.consensus_log.group(name)
+    group.append_many(log(1, *range(5, 10)))
+    replace = replace_entries(name, start, range(start, last + 1))
+    assert against(storage, replace, lambda uow: uow.consensus_log.group(name).delete_range(5, 7)) == min(last, 7) - 4
+    assert ([entry.index for entry in group.range(1, LAST)], group.verify()) == (expected, [])
+
+
+@GROUPS
+@pytest.mark.parametrize("last", [6, 9])
+def test_partial_deletion_of_replaced_prefix_cannot_be_committed_but_can_be_retried(storage, name, last):
+    def delete(uow):
+        with pytest.raises(SerializationError, match="another writer changed the entries up to 7") as caught:
+            uow.consensus_log.group(name).delete_range(5, 7)
+        assert caught.value.retryable
+
+    group = storage.consensus_log.group(name)
+    group.append_many(log(1, *range(5, 10)))
+    with pytest.raises(MeshStorageError):
+        against(storage, replace_entries(name, 6, range(6, last + 1)), delete)
+    assert terms(storage, name) == [1] + [2] * (last - 5)
+    assert group.delete_range(5, 7) == min(last, 7) - 4
+
+
+@GROUPS
+def test_blocked_deletion_of_uncommitted_prefix_fails_if_the_log_now_begins_earlier(storage, name):
+    storage.consensus_log.group(name).append_many(log(1, *range(5, 10)))
+    replace = replace_entries(name, 5, range(1, 10))
+    with pytest.raises(InvalidInputError, match="would leave a gap"):
+        against(storage, replace, lambda uow: uow.consensus_log.group(name).delete_range(5, 7))
+    assert terms(storage, name) == [2] * 9
+
+
+@pytest.mark.one_server
+def test_compacting_nothing_keeps_entries_that_another_writer_stores_meanwhile(storage):
+    def replace(uow):
+        uow.session.execute(text("LOCK TABLE mesh_consensus_log IN EXCLUSIVE MODE"))
+        replace_entries("", 5, range(1, 10))(uow)
+
+    storage.consensus_log.append_many(log(1, *range(5, 10)))
+    against(storage, replace, lambda uow: uow.consensus_log.compact(0))
+    assert terms(storage, "") == [2] * 9
+
+
+@pytest.mark.one_server
+@pytest.mark.parametrize("commit_index", [2, 6])
+def test_deletion_of_prefix_fails_if_only_part_of_it_is_committed_meanwhile(storage, commit_index):
+    def commit(uow):
+        uow.session.execute(text("LOCK TABLE mesh_consensus_log IN EXCLUSIVE MODE"))
+        uow.consensus_log.advance_commit(commit_index)
+        uow.session.execute(text("INSERT INTO mesh_consensus_log (term, index, entry) VALUES (1, 10, '{}')"))
+
+    storage.consensus_log.append_many(log(1, *range(1, 10)))
+    with pytest.raises(SerializationError):
+        against(storage, commit, lambda uow: uow.consensus_log.delete_range(1, 7))
+    assert terms(storage, "") == [1] * 10
