@@ -265,7 +265,7 @@ def replace_entries(name, start, indexes):
 
 
 @GROUPS
-@pytest.mark.parametrize(("start", "last", "expected"), [(5, 9, [8, 9]), (5, 6, []), (7, 9, [8, 9]), (7, 7, [])])
+@pytest.mark.parametrize(("start", "last", "expected"), [(5, 9, [8, 9]), (5, 6, []), (7, 9, [8, 9]), (7, 7, []), (6, 5, [])])
 def test_blocked_deletion_of_uncommitted_prefix_deletes_the_entries_that_replaced_it(
     storage, name, start, last, expected
 ):
