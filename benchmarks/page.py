@@ -13,15 +13,12 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from benchmarks.harness import charts, markdown
 from benchmarks.harness.comparison import Comparison
 from benchmarks.harness.report import MissingResultError, Report
 from benchmarks.workloads import listeners, nodes, readme_reads
 from benchmarks.workloads.direct_calls import ASYNCPG, PSYCOPG, UNBATCHED
-
-_Results = TypeVar("_Results")
 
 RESULTS = Path(__file__).with_name("results.json")
 PAGES = (Path(__file__).parents[1] / "docs" / "performance.md", Path(__file__).with_name("README.md"))
@@ -214,7 +211,7 @@ def _measurements(name: str, report: Report) -> str:
     return markdown.table(["Measurement", "Result"], rows, text_columns=2)
 
 
-def _required(results: _Results, name: str) -> _Results:
+def _required[Results](results: Results, name: str) -> Results:
     if not results:
         raise MissingResultError(name)
     return results

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import pysyncobj.syncobj
 from pysyncobj.journal import Journal, MemoryJournal
@@ -16,7 +16,6 @@ from pysyncobj.journal import Journal, MemoryJournal
 from mesh_storage import MeshStorage, UnitOfWork
 from mesh_storage.sync.repositories import ConsensusLogRepository
 
-T = TypeVar("T")
 Record: TypeAlias = tuple[bytes, int, int]
 """A journal record: the command, its index and its term."""
 LAST = 2**63 - 1
@@ -103,7 +102,7 @@ class PostgresJournal(Journal):  # type: ignore[misc]  # PySyncObj has no types
     def _log(self, uow: UnitOfWork) -> ConsensusLogRepository:
         return uow.consensus_log.group(self._name)
 
-    def _read(self, work: Callable[[UnitOfWork], T]) -> T:
+    def _read[T](self, work: Callable[[UnitOfWork], T]) -> T:
         with self._storage.unit_of_work(read_only=True) as uow:
             return work(uow)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum, auto
-from typing import Any, TypeVar
+from typing import Any
 
 from mesh_storage.errors import InvalidInputError
 
@@ -23,24 +23,23 @@ class CallMode(IntEnum):
     """The method writes more than once, or checks the result of its write and may then have to roll back."""
 
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 Condition = Callable[[Sequence[Any], Mapping[str, Any]], bool]
 """A test of a call's positional and keyword arguments."""
 
 
-def reads(method: Method) -> Method:
+def reads[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a method that only reads."""
     vars(method)["only_reads"] = True
     return method
 
 
-def locks(method: Method) -> Method:
+def locks[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a method whose purpose is to keep a lock until the transaction ends."""
     vars(method)["keeps_lock"] = True
     return method
 
 
-def autocommits(method: Method) -> Method:
+def autocommits[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a method that raises an error only before its write, or after a write that changed no row.
 
     On a path that needs several writes, the method must call `require_transaction` before the first one.
@@ -48,7 +47,7 @@ def autocommits(method: Method) -> Method:
     return autocommits_if(lambda _args, _kwargs: True)(method)
 
 
-def autocommits_if(condition: Condition) -> Callable[[Method], Method]:
+def autocommits_if[Method: Callable[..., Any]](condition: Condition) -> Callable[[Method], Method]:
     def decorate(method: Method) -> Method:
         vars(method)["autocommits"] = condition
         return method

@@ -30,7 +30,7 @@ class Maintained:
     def __bool__(self) -> bool:
         return self != Maintained()
 
-    def __add__(self, other: "Maintained") -> "Maintained":
+    def __add__(self, other: Maintained) -> Maintained:
         return Maintained(self.expired + other.expired, self.changes + other.changes, self.messages + other.messages)
 
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import logging
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Secret(str):
@@ -17,7 +14,7 @@ class Secret(str):
         return "'**********'"
 
 
-def as_secret(value: T) -> T | Secret:
+def as_secret[T](value: T) -> T | Secret:
     """Wrap a string in `Secret`. Other values are returned unchanged, so that the caller can report their type."""
     return Secret(value) if isinstance(value, str) else value
 

@@ -280,7 +280,7 @@ def _has_citus(programs: Path) -> bool:
 def _ask_pg_config(pg_config: Path, option: str) -> Path | None:
     try:
         return Path(subprocess.check_output([pg_config, option], text=True, stderr=subprocess.DEVNULL).strip())
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 

@@ -69,7 +69,7 @@ def prepare(name: str) -> Path:
     overrides = HOME / "overrides.txt"
     HOME.mkdir(parents=True, exist_ok=True)
     # The extra `testing` supports an older pytest than `make test`, which selects tests by a marker's arguments.
-    overrides.write_text("pytest>=8,<9\n")
+    overrides.write_text("pytest>=8\n")
     uv("pip", "compile", "--resolution", RESOLUTIONS[name], "--python", sys.executable, "--extra", "dev-tests",
        "--upgrade", "--overrides", str(overrides), "pyproject.toml", "--output-file", str(packages),
        *ALL_INDEXES)  # fmt: skip

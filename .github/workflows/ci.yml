@@ -29,29 +29,22 @@ jobs:
       - run: make check
       - run: make types-all test-versions VERSIONS=lowest
 
-  pairs:
-    name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgresql }}
+  servers:
+    name: PostgreSQL ${{ matrix.postgresql }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { python: "3.11", postgresql: "18" }
-          - { python: "3.12", postgresql: "17" }
-          - { python: "3.13", postgresql: "16" }
-          - { python: "3.14", postgresql: "15" }
-          - { python: "3.15", postgresql: "18" }  # conda-forge has no PostgreSQL 19 yet.
+        postgresql: [15, 16, 17] # The job `check` uses 18, and conda-forge has no PostgreSQL 19 yet.
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/setup
-        with:
-          python: ${{ matrix.python }}
       # The runner's conda installs the PostgreSQL version if it is missing.
-      - run: make test-pairs PAIRS=${{ matrix.python }}:${{ matrix.postgresql }}
+      - run: make test-matrix MATRIX='--require ${{ matrix.postgresql }}' QUICK=1
 
   citus:
     name: Citus, ${{ matrix.mode }} mode
@@ -104,7 +97,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Start PostgreSQL
         run: |
           Add-Content "$env:PGDATA\postgresql.conf" "listen_addresses = '127.0.0.1'", "max_connections = 300"

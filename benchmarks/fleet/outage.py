@@ -6,7 +6,6 @@ from collections.abc import AsyncGenerator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from time import monotonic
-from typing import TypeVar
 
 import psycopg
 
@@ -15,8 +14,6 @@ from benchmarks.fleet.plan import COMMAND_CONTENT, NODE_ID_SQL, Plan
 from benchmarks.fleet.sample import Sample
 from mesh_storage import Delivery
 from mesh_storage.aio import AsyncMeshStorage
-
-T = TypeVar("T")
 
 # Citus is asked directly, so that the result does not depend on the library's own map of the shards.
 _ON_LAST_WORKER = f"""
@@ -94,7 +91,7 @@ def _find_on_last_worker(url: str, table: str, plan: Plan) -> set[str]:
         return {node for (node,) in connection.execute(_ON_LAST_WORKER, (plan.online, table))}
 
 
-async def count_errors(sample: Sample, name: str, call: Awaitable[T]) -> T:
+async def count_errors[T](sample: Sample, name: str, call: Awaitable[T]) -> T:
     """Await a call, and add its error to the sample if it fails."""
     try:
         return await call

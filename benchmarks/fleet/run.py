@@ -14,7 +14,6 @@ from itertools import pairwise
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import TypeVar
 
 import psycopg
 
@@ -42,7 +41,6 @@ from benchmarks.harness.releases import extract_release, start_process
 from mesh_storage import schema
 from tools.archives import ROOT
 
-T = TypeVar("T")
 Step = Callable[[], object]
 
 LATE_ROLL = "the traffic ended before the last step: raise --seconds"
@@ -80,7 +78,7 @@ class ClientGroup:
         self._stack.callback(process.kill)  # The database is dropped next, so nothing needs a clean shutdown.
         return process, pipe
 
-    def call(self, method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
+    def call[T](self, method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
         """Run a method of `Client` in all processes concurrently."""
         with self._lock:
             return _call([pipe for _, pipe in self._members], method, *arguments)
@@ -119,12 +117,12 @@ class ClientGroup:
         return self._retired_cpu + sum(map(processes.cpu, self._pids))
 
 
-def _call(pipes: Sequence[Connection], method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
+def _call[T](pipes: Sequence[Connection], method: Callable[..., Awaitable[T]], *arguments: object) -> list[T]:
     try:
         for pipe in pipes:
             pipe.send((method, arguments))
         return [pipe.recv() for pipe in pipes]
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         raise RuntimeError("a client process has exited: see its traceback above") from None
 
 

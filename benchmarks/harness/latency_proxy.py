@@ -38,7 +38,7 @@ async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, d
 
 async def _serve(socket_path: str, delay_s: float) -> None:
     async def connect(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
-        with suppress(asyncio.CancelledError):  # Python 3.11 logs an error if a handler is cancelled at exit.
+        with suppress(asyncio.CancelledError):  # The handlers are cancelled at exit.
             server_reader, server_writer = await asyncio.open_unix_connection(socket_path)
             await asyncio.gather(
                 _forward(client_reader, server_writer, delay_s), _forward(server_reader, client_writer, delay_s)

@@ -40,7 +40,7 @@ def kill(pid: int) -> None:
 def _with_descendants(pid: int) -> list[int]:
     try:
         listed = [each.read_text().split() for each in Path(f"/proc/{pid}/task").glob("*/children")]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return []  # The process has exited. The functions below handle this case in the same way.
     return [pid, *(found for children in listed for child in children for found in _with_descendants(int(child)))]
 
@@ -49,7 +49,7 @@ def _cpu(pid: int) -> float:
     try:
         # The process name, in parentheses, may contain spaces. Fields 14 to 17 are utime, stime, cutime and cstime.
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0.0
     return sum(map(int, fields[11:15])) / _TICKS
 
@@ -57,6 +57,6 @@ def _cpu(pid: int) -> float:
 def _status(pid: int | str, name: str) -> int:
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return next((int(line.split()[1]) * 1024 for line in lines if line.startswith(f"{name}:")), 0)

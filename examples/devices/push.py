@@ -199,7 +199,7 @@ async def serve_device(socket: WebSocket, device: str):
         closing = 1007, "invalid frame"
     except* MeshStorageError as errors:
         logging.warning("disconnecting %r: %s", device, errors.exceptions[0])
-    except* (WebSocketDisconnect, OSError):  # OSError includes the timeouts
+    except* WebSocketDisconnect, OSError:  # OSError includes the timeouts
         pass
     finally:
         if remaining := connections.pop(device, set()) - {connection}:

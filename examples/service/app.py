@@ -55,7 +55,7 @@ def migrate(connection: Connection) -> None:
 
 
 @asynccontextmanager
-async def lifespan(app: FastAPI) -> AsyncGenerator[None, None]:
+async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
     """Open the storage and run the background tasks until the application shuts down."""
     name = f"{socket.gethostname()}-{secrets.token_hex(4)}"
     meters = MeterProvider([PrometheusMetricReader()])

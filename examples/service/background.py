@@ -44,7 +44,7 @@ def silent_after_s(config: AsyncMirror) -> float:
 
 
 @asynccontextmanager
-async def running(*works: Coroutine[Any, Any, None], on_failure: Callable[[], None]) -> AsyncGenerator[None, None]:
+async def running(*works: Coroutine[Any, Any, None], on_failure: Callable[[], None]) -> AsyncGenerator[None]:
     """Run coroutines in the background during a block. If one fails, log the error and call `on_failure`.
 
     When the block exits, each consumer finishes the message that it is handling, and each periodic task its run.

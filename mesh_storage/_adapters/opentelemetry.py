@@ -14,12 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from opentelemetry.context import Context
 from opentelemetry.metrics import Counter, Histogram
-
-T = TypeVar("T")
 
 _MAX_BUFFERED = 256
 """The number of values at which a caller records them without waiting for a collection. That takes about 0.3 ms."""
@@ -77,7 +75,7 @@ class Series:
             self._record(value, self._attributes)
 
 
-def _take(buffer: deque[T], count: int) -> list[T]:
+def _take[T](buffer: deque[T], count: int) -> list[T]:
     taken: list[T] = []
     with suppress(IndexError):  # Another thread has emptied the buffer.
         for _ in range(count):

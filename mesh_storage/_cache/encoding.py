@@ -7,17 +7,17 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Generic
+from typing import Any
 
 from pydantic_core import to_json
 from sqlalchemy import DateTime, LargeBinary, Numeric
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage._changes.types import WATCHABLE
-from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import TableStatements
 from mesh_storage._postgres import jsonb
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import deferred_names, unlisted
 
 LAYOUT = hashlib.md5(repr([kind.names for kind in WATCHABLE.values()]).encode(), usedforsecurity=False).hexdigest()[:8]
@@ -39,7 +39,7 @@ _TYPES: list[tuple[type[Any], Callable[[Any], str], Callable[[Any], Any]]] = [
 ]
 
 
-class Encoding(Generic[M]):
+class Encoding[M: Base]:
     """Encoder and decoder for one model. All attribute values and types survive a round trip."""
 
     def __init__(self, aggregate: TableStatements[M]) -> None:
@@ -59,7 +59,7 @@ class Encoding(Generic[M]):
         """Encode model objects as JSON, or return None if any value might not survive a round trip."""
         try:
             return f"[{','.join(map(self._row, entities))}]"
-        except (ValueError, MeshStorageError):  # Other applications may store JSON that this library rejects.
+        except ValueError, MeshStorageError:  # Other applications may store JSON that this library rejects.
             return None
 
     def loads(self, text: str | bytes) -> list[M]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -46,43 +45,11 @@ def connect_async(url: str, node: Address | None = None) -> Any:
     from redis.asyncio import Redis
     from redis.asyncio.retry import Retry
 
-    client = _new_client(Redis, Retry, url, node)
-    client.connection_pool.connection_class = _guard_writes(client.connection_pool.connection_class)
-    return _Timed(client)
-
-
-@cache
-def _guard_writes(base: Any) -> type:
-    """Return a subclass of an asyncio connection class that rejects commands while another task is closing it.
-
-    On Python 3.12, a write to a closing socket leaves its file descriptor registered with the event loop. That breaks
-    the next connection that reuses the descriptor, including one to PostgreSQL.
-    """
-    from redis import exceptions
-
-    class GuardedConnection(base):  # type: ignore[misc]  # The URL selects the base class.
-        _running_disconnects = 0
-
-        async def disconnect(self, *args: Any, **kwargs: Any) -> None:
-            self._running_disconnects += 1
-            try:
-                await base.disconnect(self, *args, **kwargs)
-            finally:
-                self._running_disconnects -= 1
-
-        async def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
-            if self._running_disconnects:
-                raise exceptions.ConnectionError("the connection is closing")
-            await base.send_packed_command(self, *args, **kwargs)
-
-    return GuardedConnection
+    return _Timed(_new_client(Redis, Retry, url, node))
 
 
 class _Timed:
-    """An asyncio Redis client with one timeout per command.
-
-    On Python 3.11 and earlier, redis-py's own timeouts create an asyncio task for each step of a command.
-    """
+    """An asyncio Redis client with one timeout per command. redis-py's own timeouts apply to each of its steps."""
 
     def __init__(self, client: Any) -> None:
         self._client = client

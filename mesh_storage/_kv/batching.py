@@ -65,7 +65,7 @@ class _Upsert(Operation):
     def convert_for_worker(self, batch: BatchStatement) -> BatchStatement:
         merges = self._statement is MERGE_MANY
         keys = batch.parameters["key"]
-        members = ",".join(map("{}:{}".format, map(json.dumps, keys), batch.parameters["value"]))
+        members = ",".join(map("{}:{}".format, map(json.dumps, keys), batch.parameters["value"], strict=True))
 
         def split(rows: list[Row]) -> Sequence[Row | None]:
             ((nodes, states, created, updated),) = rows

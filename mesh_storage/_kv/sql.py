@@ -6,11 +6,11 @@ from datetime import timedelta
 
 from mesh_storage._kv.timing import RESERVED_PREFIX
 from mesh_storage._mapping import validation
-from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, KeyValueStatements
 from mesh_storage._postgres.statement import Plan, Statement
 from mesh_storage._util.arguments import CENTURY_S, check_duration
 from mesh_storage.models import ConfigEntry, RoutingEntry, StateEntry
+from mesh_storage.models.base import Base
 
 _LIVE = f"(expires_at IS NULL OR expires_at > {CLOCK_TIMESTAMP})"
 _FOUND = f"key = :key AND {_LIVE}"
@@ -21,7 +21,7 @@ _LAST_CHARACTER = "\U0010ffff"
 _SURROGATES = range(0xD800, 0xE000)
 
 
-class VersionedEntries(KeyValueStatements[M]):
+class VersionedEntries[M: Base](KeyValueStatements[M]):
     """SQL statements for a key-value table that has row versions, and an index of its keys in code point order."""
 
     def __init__(self, model: type[M], also_replaced: str = "", is_live: str = "true") -> None:
@@ -42,7 +42,7 @@ class VersionedEntries(KeyValueStatements[M]):
         self.delete_range.may_write = lambda bounds, key: bounds["start"] <= key[0] < bounds["stop"]
 
 
-class ExpiringEntries(VersionedEntries[M]):
+class ExpiringEntries[M: Base](VersionedEntries[M]):
     """SQL statements for a key-value table whose entries can expire. Keys are sorted in code point order."""
 
     def __init__(self, model: type[M]) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2s
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import HSTORE, JSONB
@@ -35,12 +35,10 @@ from mesh_storage._mapping.criteria_cache import (
     list_terms,
     with_arrays,
 )
-from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo
+from mesh_storage._mapping.model_info import ForUpdate, ModelInfo
 from mesh_storage._postgres.statement import IDENTITIES, Plan, Row
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
-
-T = TypeVar("T")
 
 MAX_ROWS = 10_000
 """Maximum number of rows per page or batch."""
@@ -67,7 +65,7 @@ _VOLATILE_FUNCTIONS = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[T]):
+class Page[T]:
     """One page of results, in the listing's order. Iterating over it yields its items. An empty page is false."""
 
     items: list[T]
@@ -109,7 +107,7 @@ def decode(cursor: str, *shapes: tuple[type[str | int], ...]) -> Position:
     values: Any = None
     with suppress(TypeError, ValueError, RecursionError):
         if len(cursor) <= _MAX_CURSOR_LENGTH:
-            # From Python 3.15, `altchars` would warn if a damaged cursor contains "+" or "/".
+            # `altchars` would warn if a damaged cursor contains "+" or "/".
             encoded = cursor.encode() if isinstance(cursor, str) else bytes(cursor)
             values = json.loads(base64.b64decode(encoded.translate(_TO_STANDARD_BASE64), validate=True))
     position: tuple[Any, ...] = (*values,) if values.__class__ is list else ()
@@ -298,7 +296,7 @@ def _ranges(
         yield from (([*equal_prefix, after], number + 1) for after in keys[number].behind(values[number]))
 
 
-class Listing(Generic[M]):
+class Listing[M]:
     """A query for the objects that match some criteria. The primary key breaks ties in the sort order."""
 
     def __init__(

@@ -6,17 +6,18 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, Generic
+from typing import Any
 
 from sqlalchemy.dialects.postgresql import JSONB
 
 from mesh_storage._mapping import validation
-from mesh_storage._mapping.row_loader import Loader, M
+from mesh_storage._mapping.row_loader import Loader
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.jsonb import CallTooLargeError
 from mesh_storage._postgres.statement import InsertTemplate, Plan, Row, Statement
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import JSON
+from mesh_storage.models.base import Base
 from mesh_storage.models.inspection import attribute_names, columns_of, table_of
 
 # Use `clock_timestamp()`, because `now()` returns the transaction's start time. The call is wrapped in a subquery, so
@@ -25,7 +26,7 @@ CLOCK_TIMESTAMP = "(SELECT clock_timestamp())"
 _VARS = attrgetter("__dict__")
 
 
-class TableStatements(Generic[M]):
+class TableStatements[M: Base]:
     """The basic SQL statements and the row loader for one model."""
 
     def __init__(self, model: type[M]) -> None:
@@ -68,7 +69,7 @@ class TableStatements(Generic[M]):
         return attributes_of(self.model, field, validation.many(field, entities))
 
 
-class KeyValueStatements(TableStatements[M]):
+class KeyValueStatements[M: Base](TableStatements[M]):
     """SQL statements for a table that has a key, a bytes or JSON value, and database-generated columns."""
 
     def __init__(self, model: type[M], also_replaced: str = "") -> None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from types import EllipsisType
 from typing import Any, Literal, TypeAlias, TypedDict, get_args
 
 import sqlalchemy as sa
 
-from mesh_storage._call_modes import Method
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._nodes.selectors import Selector
@@ -55,7 +54,7 @@ def check_mesh_id(mesh_id: str | EllipsisType | None) -> dict[str, str | None]:
     return {} if mesh_id is ... else {"mesh_id": None if mesh_id is None else validation.text("mesh_id", mesh_id)}
 
 
-def takes_filters(method: Method) -> Method:
+def takes_filters[Method: Callable[..., Any]](method: Method) -> Method:
     """Spell out `**filters` in a method's signature, for `help()`, mocks and the reference."""
     signature = inspect.signature(method)
     self, criteria, *options, _ = signature.parameters.values()

@@ -17,7 +17,7 @@ from sqlalchemy.sql.expression import Grouping
 from mesh_storage._mapping import pagination, validation
 from mesh_storage._mapping.column_codecs import internal
 from mesh_storage._mapping.criteria_cache import Bound, Rows
-from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, model_of
 from mesh_storage._mapping.pagination import LIMIT, KeysetPosition, Listing
 from mesh_storage._nodes.filters import NodeFilters
 from mesh_storage._nodes.selectors import Requirement, parse_selector
@@ -168,7 +168,7 @@ def _check_value(name: str, value: object) -> Any:
     return validation.text(name, value) if is_text else validation.of_column(name, column).one(value)
 
 
-class NodeListing(Listing[M]):
+class NodeListing[M](Listing[M]):
     """A listing of the nodes that match all of the given filters."""
 
     def __init__(

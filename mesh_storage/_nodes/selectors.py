@@ -106,7 +106,7 @@ class _Parser:
             return ""
         try:
             value = validation.check_label_value("selector", "", token if _WORD.fullmatch(token) else json.loads(token))
-        except (ValueError, InvalidInputError):
+        except ValueError, InvalidInputError:
             raise self._build_error(
                 f"a value of up to {validation.MAX_LABEL_LENGTH} characters, "
                 "as a word or a JSON string in double quotes"

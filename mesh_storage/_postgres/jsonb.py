@@ -315,7 +315,7 @@ def _is_small_builtin(value: object) -> bool:
     pickler.fast = True  # Disable the memo, so that a repeated object is written each time.
     try:
         pickler.dump(value)
-    except (ValueError, RecursionError, MemoryError):
+    except ValueError, RecursionError, MemoryError:
         return False
     return True
 

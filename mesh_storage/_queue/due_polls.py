@@ -19,14 +19,11 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
 from itertools import islice
-from typing import Generic, TypeVar
 
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage._queue.sql.common import statement
 from mesh_storage._util import clock
 from mesh_storage.models.tables import STATE_OF_LISTS
-
-T = TypeVar("T")
 
 MAX_NAMES = 20_000
 """The maximum number of new deliveries that one poll reads, and of receivers that it looks up."""
@@ -184,7 +181,7 @@ def compute_checksum(name: str) -> int:
     return int(sha256(name.encode()).hexdigest()[:5], 16)
 
 
-class PollBudget(Generic[T]):
+class PollBudget[T]:
     """The callers that wait for their turn to look for deliveries themselves, in arrival order."""
 
     def __init__(self) -> None:

@@ -179,7 +179,7 @@ def encode_receipt(receiver: str, message_id: str, token: int) -> str:
 
 def decode_receipt(receipt: str) -> tuple[str, str, int]:
     """Return the receiver, message id and lease token that a receipt encodes."""
-    # From Python 3.15, `urlsafe_b64decode` warns if a damaged receipt contains "+" or "/".
+    # `urlsafe_b64decode` warns if a damaged receipt contains "+" or "/".
     standard = receipt[:_MAX_LENGTH].replace("-", "+").replace("_", "/")
     with suppress(ValueError, struct.error):
         decoded = base64.b64decode(f"{standard}==")

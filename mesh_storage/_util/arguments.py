@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from concurrent import futures
 from datetime import timedelta
@@ -62,12 +62,8 @@ def flag_error(field: str, value: object) -> InvalidInputError:
     return InvalidInputError(f"{field} must be True or False, not {type(value).__name__}", field=field)
 
 
-if sys.version_info >= (3, 14):  # An application may import the types of its annotations under `TYPE_CHECKING`.
-    from annotationlib import Format
-
-    read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-else:
-    read_signature = inspect.signature
+# An application may import the types of its annotations under `TYPE_CHECKING`.
+read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 _LAZY = (Generator, AsyncGenerator, map, filter, starmap)
 """Lazy result types, which do no work until they are iterated."""
@@ -90,7 +86,7 @@ def check_arguments(field: str, function: Callable[..., object], *names: str) ->
     """Reject a function that cannot be called with the named positional arguments."""
     try:
         signature = read_signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # Some functions implemented in C have no signature.
+    except TypeError, ValueError:  # Some functions implemented in C have no signature.
         return
     try:
         signature.bind(*names)

@@ -6,12 +6,9 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_thread(work: Callable[[], T], name: str = "mesh_storage connect") -> Future[T]:
+def in_thread[T](work: Callable[[], T], name: str = "mesh_storage connect") -> Future[T]:
     """Run a function in a new thread with the caller's context variables, and return a future for the result.
 
     The function keeps running even if the caller stops waiting.

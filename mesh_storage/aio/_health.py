@@ -27,9 +27,8 @@ async def check_health(
     timeout = timeout or health.TIMEOUT_S
     started = time.monotonic()
     calls = [partial(replica.check, timeout) for replica in replicas]
-    (facts, primary), results = await together(
-        partial(_query_primary, pool, timeout, with_position=bool(replicas)), calls
-    )
+    answer, results = await together(partial(_query_primary, pool, timeout, with_position=bool(replicas)), calls)
+    facts, primary = answer
     checked = [
         health.of_replica(replica.address, result, primary) for replica, result in zip(replicas, results, strict=True)
     ]

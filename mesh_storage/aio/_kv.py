@@ -16,7 +16,6 @@ from mesh_storage._mapping import validation
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.pagination import Page, Position
-from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.snapshots import check_not_undone, note_undone
 from mesh_storage._mapping.table_sql import KeyValueStatements, values_by_key
 from mesh_storage._mapping.write_values import preparer_of
@@ -24,7 +23,7 @@ from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._util.arguments import Duration
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
-from mesh_storage.models.base import mark_stored
+from mesh_storage.models.base import Base, mark_stored
 
 _REMEDIES = {
     "expires_at": "set the expiry with touch(key, if_version=..., ttl=...) or put(key, value, ttl=...)",
@@ -32,7 +31,7 @@ _REMEDIES = {
 }
 
 
-class AsyncEntryRepository(AsyncKeyedRepository[M]):
+class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
     """A repository of key-value entries."""
 
     _statements: KeyValueStatements[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
@@ -151,7 +150,7 @@ class AsyncEntryRepository(AsyncKeyedRepository[M]):
         return {"key": keys, "value": sent}, stored
 
 
-class AsyncVersionedRepository(AsyncEntryRepository[M]):
+class AsyncVersionedRepository[M: Base](AsyncEntryRepository[M]):
     """A repository of entries with a row version. The keys of a prefix sort in code point order."""
 
     _statements: VersionedEntries[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned
@@ -164,7 +163,7 @@ class AsyncVersionedRepository(AsyncEntryRepository[M]):
         return await self._by_prefix(prefix).page(after, limit)
 
     @reads
-    def stream(self, prefix: str = "", *, batch_size: int = 1000) -> AsyncGenerator[M, None]:
+    def stream(self, prefix: str = "", *, batch_size: int = 1000) -> AsyncGenerator[M]:
         """Yield all entries whose key starts with `prefix`, in key order, with at most `batch_size` in memory."""
         return self._by_prefix(prefix).stream(batch_size)
 
@@ -228,7 +227,7 @@ class AsyncVersionedRepository(AsyncEntryRepository[M]):
         return AsyncPaginator(fetch, self._load_many)
 
 
-class AsyncExpiringRepository(AsyncVersionedRepository[M]):
+class AsyncExpiringRepository[M: Base](AsyncVersionedRepository[M]):
     """A repository of entries that can expire. All methods ignore expired entries. Keys sort in code point order."""
 
     _statements: ExpiringEntries[M]  # pyright: ignore[reportIncompatibleVariableOverride] - never reassigned

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from operator import attrgetter, methodcaller
-from typing import Any, Generic, TypeVar, cast, overload
+from typing import Any, cast, overload
 
-from mesh_storage._mapping.model_info import M, model_of
+from mesh_storage._mapping.model_info import model_of
 from mesh_storage._postgres.transaction.options import Durability
 from mesh_storage._util.arguments import Duration
 from mesh_storage.aio import repositories
@@ -23,12 +23,10 @@ from mesh_storage.aio.unit_of_work import repository_class
 from mesh_storage.models import Mesh, Node, Route
 from mesh_storage.models.infrastructure import MeshT, NodeT, RouteT
 
-T = TypeVar("T")
-
 _UNCHANGED: Any = ...
 
 
-class _Repository(Generic[T]):
+class _Repository[T]:
     """A descriptor that returns a proxy with the type of the repository.
 
     The proxy is not cached on the storage, because that reference cycle would keep a dropped storage's server running.
@@ -89,8 +87,8 @@ class AsyncStorageView:
     @overload
     def repository(self, model: type[RouteT]) -> AsyncRouteRepository[RouteT]: ...
     @overload
-    def repository(self, model: type[M]) -> AsyncModelRepository[M]: ...
-    def repository(self, model: type[M]) -> AsyncModelRepository[M]:
+    def repository[M](self, model: type[M]) -> AsyncModelRepository[M]: ...
+    def repository[M](self, model: type[M]) -> AsyncModelRepository[M]:
         """Return the repository of any mapped class, for direct calls.
 
         Raises:

@@ -169,7 +169,7 @@ def _find_problem(path: Path, encoding: str | None, names: re.Pattern[str]) -> s
     """Describe the first likely mistake in the lines that mention one of these variables."""
     try:
         text = path.read_text(encoding or "utf-8")
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+    except FileNotFoundError, NotADirectoryError, IsADirectoryError:
         return None
     except OSError as error:
         return f"cannot read the file: {error.strerror}; fix its permissions, or change directory"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import cache
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias
 from weakref import WeakKeyDictionary, ref
 
 from opentelemetry.metrics import (
@@ -28,9 +28,6 @@ from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.observers import PoolStatus
 from mesh_storage.telemetry.server_gauges import GAUGES, Gauge
 from mesh_storage.version import __version__
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 _DEFAULT_PORT = "5432"
 
@@ -101,7 +98,7 @@ class MetricSource(Protocol):
 Read: TypeAlias = Callable[[MetricSource, PoolStatus], Values]
 
 
-def alive(names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
+def alive[K, V](names: WeakKeyDictionary[K, V]) -> Iterator[tuple[K, V]]:
     """Yield the live entries of a weak dictionary. Safe while other threads add entries."""
     for reference in names.keyrefs():
         key = reference()

@@ -218,7 +218,7 @@ def _references(model: Any, *names: str) -> dict[str, Column]:
 def _parse_labels(value: Any) -> dict[str, str]:
     try:
         labels = json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidInputError('the labels must be a JSON object, such as {"site": "ams"}') from None
     return {} if labels is None else check_labels("labels", labels)
 
@@ -289,7 +289,7 @@ def find_misspelled(kind: Kind, header: str, present: Iterable[str]) -> str | No
         known = normalized(name)
         if word[:1] != known[0] or word == known or abs(len(word) - len(known)) > _MAX_LENGTH_DIFFERENCE:
             continue
-        has_one_typo = len(word) == len(known) and sum(map(str.__ne__, word, known)) == 1
+        has_one_typo = len(word) == len(known) and sum(map(str.__ne__, word, known, strict=True)) == 1
         if has_one_typo or sorted(word) == sorted(known) or SequenceMatcher(None, word, known).ratio() > _SIMILARITY:
             return name
     return None

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
 import webencodings
 
@@ -38,8 +38,6 @@ from mesh_storage.topology.records import (
     unreadable,
 )
 from mesh_storage.topology.row_validation import Collector
-
-T = TypeVar("T")
 
 Format: TypeAlias = Literal["csv", "json", "graphml"]
 InputFormat: TypeAlias = Literal["csv", "json", "graphml", "xlsx"]
@@ -131,7 +129,7 @@ def _check_options(options: Options) -> None:
         raise InvalidInputError("format must be 'csv', 'json', 'graphml' or 'xlsx'", field="format")
     try:
         "".encode(validation.text("encoding", options.encoding))
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         message = f"there is no encoding {quoted(options.encoding)}; use one of Python's names, such as cp1252"
         raise InvalidInputError(message, field="encoding") from None
     for header in check_label_keys("labels", options.labels).values():
@@ -195,7 +193,7 @@ def _decode(data: bytes, source: str, encoding: str) -> str:
     return text
 
 
-def run_or_explain(run: Callable[[Options], T], try_options: Callable[[Options], object], options: Options) -> T:
+def run_or_explain[T](run: Callable[[Options], T], try_options: Callable[[Options], object], options: Options) -> T:
     """Return the result of `run`, or raise `InvalidFileError` with all problems and the options that solve them.
 
     An option can reveal further problems, so `try_options`, which must store nothing, checks each suggestion.

@@ -9,11 +9,9 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from mesh_storage.errors import InvalidInputError
-
-T = TypeVar("T")
 
 Kind: TypeAlias = Literal["meshes", "nodes", "routes"]
 Values: TypeAlias = dict[str, Any]
@@ -242,7 +240,7 @@ def sample_columns(rows: Iterable[Row | Problem]) -> dict[str, list[Any]]:
     return samples
 
 
-def drain(items: list[T]) -> Iterator[T]:
+def drain[T](items: list[T]) -> Iterator[T]:
     """Yield and remove the items of a list, so that their memory can be reused."""
     items.reverse()
     while items:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import psycopg
 import pytest
@@ -17,13 +17,11 @@ from mesh_storage.aio import AsyncMeshStorage
 from tests.support.both_apis import LOOPS
 from tests.support.platforms import needs_posix
 
-T = TypeVar("T")
-
 
 class Run(Protocol):
     """Runs a coroutine on the test's event loop."""
 
-    def __call__(self, main: Coroutine[Any, Any, T]) -> T:
+    def __call__[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Run `main` and return its result."""
         ...
 
@@ -51,7 +49,7 @@ each_loop = pytest.mark.parametrize(
 def run(loop: str) -> Run:
     """Return a function that runs a coroutine and checks that the event loop reports no unhandled errors."""
 
-    def run_with_care(main: Coroutine[Any, Any, T]) -> T:
+    def run_with_care[T](main: Coroutine[Any, Any, T]) -> T:
         complaints: list[dict[str, Any]] = []
         with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
             runner.get_loop().set_exception_handler(lambda _, complaint: complaints.append(complaint))

@@ -74,20 +74,11 @@ def test_cancellation_and_errors_of_receive_reach_the_caller(run):
     run(handle)
 
 
-def finish_eagerly(loop, coroutine):
-    """Stand in for `asyncio.eager_task_factory` on Python 3.11, for a coroutine that never waits."""
-    with pytest.raises(StopIteration):
-        coroutine.send(None)
-    future = loop.create_future()
-    future.set_result(None)
-    return future
-
-
 def test_disconnect_seen_by_eager_task_ends_the_poll(run):
     async def handle(storage, events):
         events.put_nowait(DISCONNECT)
         loop = asyncio.get_running_loop()
-        loop.set_task_factory(getattr(asyncio, "eager_task_factory", finish_eagerly))
+        loop.set_task_factory(asyncio.eager_task_factory)
         try:
             assert await asgi.long_poll(storage, events.get, "b", wait=3600) == []
         finally:

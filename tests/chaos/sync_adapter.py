@@ -6,14 +6,12 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _OPENING = ("begin", "unit_of_work", "savepoint")
 
 
-def finish(coroutine: Coroutine[Any, Any, T]) -> T:
+def finish[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never waits for an event loop."""
     try:
         coroutine.send(None)
@@ -65,7 +63,7 @@ class InThread:
             return lambda *args, **given: InThread(value(*args, **given))
         return (lambda *args, **kwargs: Call(value, *args, **kwargs)) if callable(value) else InThread(value)
 
-    def run(self, work: Callable[[Any], Coroutine[Any, Any, T]], **given: Any) -> Call:
+    def run[T](self, work: Callable[[Any], Coroutine[Any, Any, T]], **given: Any) -> Call:
         """Run an async work function through the sync storage's `run`."""
         return Call(self._wrapped.run, lambda uow: finish(work(InThread(uow))), **given)
 

@@ -58,7 +58,7 @@ def gateway(server_port: int, certificates: Path, route: Route) -> Generator[int
         except RefusedError as refusal:
             body = "SFATAL\0C{}\0M{}\0\0".format(*refusal.args).encode()
             writer.write(b"E" + struct.pack("!i", len(body) + 4) + body)
-        except (OSError, EOFError, asyncio.CancelledError):
+        except OSError, EOFError, asyncio.CancelledError:
             pass  # One side has gone, or the gateway is stopping.
         finally:
             for opened in writers:

@@ -129,7 +129,7 @@ def test_tutorial_prints_documented_output(provider, tmp_path, monkeypatch, caps
 
 @pytest.mark.heavy
 def test_backup_of_reader_restores_into_new_and_existing_database(provider, tls_programs, tmp_path, monkeypatch):
-    # A server that `make test-pairs` has installed may be newer than the system's pg_dump.
+    # A server that `make test-all` has installed may be newer than the system's pg_dump.
     monkeypatch.setenv("PATH", str(tls_programs), prepend=os.pathsep)
     path = str(tmp_path / "backup")
     provider.create_database("restored")

@@ -88,7 +88,7 @@ utils.auto_delete_orphans(Note.label)
 
 class Squad(sqlmodel.SQLModel, table=True):
     id: int | None = sqlmodel.Field(default=None, primary_key=True)
-    heroes: list["Hero"] = sqlmodel.Relationship(back_populates="squad", cascade_delete=True)
+    heroes: list[Hero] = sqlmodel.Relationship(back_populates="squad", cascade_delete=True)
 
 
 class Hero(sqlmodel.SQLModel, table=True):

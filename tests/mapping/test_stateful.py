@@ -56,9 +56,9 @@ def test_repository_matches_plain_session_under_random_operations(url: str, mesh
                     with savepoint():
                         written = work()
                     outcomes.append([row(each) for each in written or ()])
-                except (AlreadyExistsError, sa.exc.IntegrityError):
+                except AlreadyExistsError, sa.exc.IntegrityError:
                     outcomes.append("taken")
-                except (NotFoundError, sa.exc.NoResultFound):
+                except NotFoundError, sa.exc.NoResultFound:
                     outcomes.append("missing")
             assert outcomes[0] == outcomes[1]
             self.session.expunge_all()

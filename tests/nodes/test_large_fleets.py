@@ -149,8 +149,8 @@ def test_replacement_leaves_no_failed_call_inherited_command_or_alert(storage, r
             for wave in range(3):
                 broken = nodes[SIZE + wave * REPLACED :][:REPLACED]
                 await asyncio.to_thread(break_nodes, storage, raw, broken, wave)
-                for node in joining:
-                    devices.create_task(run_device(service, node, received, stop))
+                for joined in joining:
+                    devices.create_task(run_device(service, joined, received, stop))
                 running += [node.name for node in joining]
                 receivers = [*running, *(node.id for node in broken)]
                 await service.messages.send(message(wave), receivers=receivers)

@@ -178,7 +178,7 @@ def test_log_readers_see_consistent_entries_during_concurrent_writes(storage: Me
                 with storage.begin() as uow:
                     step(uow.consensus_log.group(name), rng)
                 done += 1
-            except (ConflictError, NotFoundError):
+            except ConflictError, NotFoundError:
                 pass
         return done
 
@@ -265,7 +265,9 @@ def replace_entries(name, start, indexes):
 
 
 @GROUPS
-@pytest.mark.parametrize(("start", "last", "expected"), [(5, 9, [8, 9]), (5, 6, []), (7, 9, [8, 9]), (7, 7, []), (6, 5, [])])
+@pytest.mark.parametrize(
+    ("start", "last", "expected"), [(5, 9, [8, 9]), (5, 6, []), (7, 9, [8, 9]), (7, 7, []), (6, 5, [])]
+)
 def test_blocked_deletion_of_uncommitted_prefix_deletes_the_entries_that_replaced_it(
     storage, name, start, last, expected
 ):

@@ -233,7 +233,7 @@ def test_deeply_nested_json_from_another_service_loads_or_raises_clear_error(uow
     assert isinstance(uow.runtime_config.value("deep"), list)
     try:
         json.loads("[" * 5000 + "]" * 5000)
-    except RecursionError:  # Python 3.11 cannot parse JSON that is nested this deeply.
+    except RecursionError:  # The depth that Python can parse depends on the size of the stack.
         refused: Any = pytest.raises(
             MeshStorageError, match="a JSON value stored by another service is nested too deep"
         )

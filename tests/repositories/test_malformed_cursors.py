@@ -93,7 +93,7 @@ def test_tampered_replica_position_raises_only_expected_errors(shared: MeshStora
             uow.state.find("k")
     except InvalidInputError as error:
         assert error.field == "after"  # noqa: PT017 - the edit may be harmless
-    except (ConflictError, UnavailableError):
+    except ConflictError, UnavailableError:
         pass  # The edited position is in the future or on another timeline.
 
 

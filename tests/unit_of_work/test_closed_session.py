@@ -739,7 +739,7 @@ class Exiting(Session):
         super().close()
 
 
-class Typed(Finishing, Generic[TypeVar("T")], Session):  # noqa: PYI059 - this order puts `Generic` before `Session`
+class Typed(Finishing, Generic[TypeVar("T")], Session):  # noqa: PYI059, UP046 - this order puts `Generic` before `Session`
     def __exit__(self, *_):
         self.finish()
 

@@ -1,7 +1,6 @@
 """Callbacks may use types that exist only for type checkers. A `__future__` import would defeat these tests."""
 
 import asyncio
-import sys
 import threading
 from typing import TYPE_CHECKING
 
@@ -16,8 +15,6 @@ if TYPE_CHECKING:
     from pydantic import SecretStr
 
     from mesh_storage import Delivery, UnitOfWork
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs the deferred annotations of Python 3.14")
 
 
 @pytest.mark.parametrize("method", ["consume", "consume_batches", "every"])

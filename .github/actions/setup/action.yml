@@ -1,15 +1,11 @@
 name: Set up
 description: Install Python, PgBouncer and the development environment. The Linux runner image provides Chromium.
-inputs:
-  python:
-    description: The Python version.
-    default: "3.11"
 runs:
   using: composite
   steps:
     - uses: actions/setup-python@v6
       with:
-        python-version: ${{ inputs.python }}
+        python-version-file: .python-version
     - if: runner.os == 'Linux'
       run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
       shell: bash

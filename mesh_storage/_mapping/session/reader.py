@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from operator import itemgetter
-from typing import Any, Generic
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -17,7 +17,7 @@ from mesh_storage._adapters.sqlalchemy import forget_polymorphic_options, list_e
 from mesh_storage._mapping.column_codecs import internal
 from mesh_storage._mapping.criteria_cache import Expressions, cached
 from mesh_storage._mapping.eager_loading import find_relationship
-from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo, model_of
+from mesh_storage._mapping.model_info import ForUpdate, ModelInfo, model_of
 from mesh_storage._mapping.pagination import KeysetPosition, Listing
 from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_members
 
@@ -26,7 +26,7 @@ _get_entity = itemgetter(0)
 
 
 @dataclass
-class Reader(Generic[M]):
+class Reader[M]:
     """Performs one read. `session` is the Session of a unit of work, whose class is in a higher layer."""
 
     session: Any

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session, sessionmaker
@@ -17,7 +17,6 @@ from mesh_storage.errors import ConfigurationError, InvalidInputError
 if TYPE_CHECKING:  # Importing `sqlalchemy.ext.asyncio` at run time would require greenlet.
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
-S = TypeVar("S")
 SessionClass: TypeAlias = "type[Session | AsyncSession] | sessionmaker[Any] | async_sessionmaker[Any]"
 """A session class or factory."""
 
@@ -117,7 +116,7 @@ class SessionFactory(FallbackReasons):
                 "its bind and binds, and open a storage for each database"
             )
 
-    def create(self, library_class: type[S], *args: object, **options: object) -> S:
+    def create[S](self, library_class: type[S], *args: object, **options: object) -> S:
         """Create a session whose class inherits from both `library_class` and the application's Session class."""
         fixed = {"expire_on_commit": False, "join_transaction_mode": "rollback_only"}
         combined: Any = _combine_classes(cast("Any", library_class), cast("Any", self._class))
@@ -156,7 +155,7 @@ def _check_async_class(given: object) -> None:
         name
         for subclass in {*given.__mro__} - {*AsyncSession.__mro__}
         for name, member in vars(subclass).items()
-        # Python 3.14 stores the annotations of a class as a function.
+        # Python stores the annotations of a class as a function.
         if (inspect.isroutine(member) or isinstance(member, property)) and not name.startswith("__annotate")
         if hasattr(AsyncSession, name) and not only_delegates(member)
     }

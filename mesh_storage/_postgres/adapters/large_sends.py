@@ -19,7 +19,7 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import cache, partial
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from psycopg import pq
 from psycopg.abc import Buffer, PQGen
@@ -28,8 +28,6 @@ from psycopg.waiting import WAIT_W, Ready
 
 from mesh_storage._util.platforms import LIBPQ_SPLITS_WRITES
 from mesh_storage._util.threads import in_thread
-
-T = TypeVar("T")
 
 _PARTIAL_WRITES = 4
 """A statement counts as large if sending it has to wait for socket buffer space more than this number of times."""
@@ -49,7 +47,7 @@ class Send(Enum):
     LARGE = "large"
 
 
-def until_large_send(
+def until_large_send[T](
     gen: PQGen[T], has_unsent_data: Callable[[], object], *, resume: bool
 ) -> PQGen[T | Literal[Send.LARGE]]:
     """Run a psycopg generator until it finishes, or until it turns out to be sending a large statement."""

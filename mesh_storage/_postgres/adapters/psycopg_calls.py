@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from psycopg import BaseConnection
 from psycopg.abc import PQGen
@@ -19,8 +19,6 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.waiting import READY_R, READY_W, WAIT_R, WAIT_W, Ready, Wait, wait, wait_async, wait_poll
 
 from mesh_storage._postgres.statement import Row, log_statement, sql_logger
-
-T = TypeVar("T")
 
 __all__ = ["READY_R", "READY_W", "WAIT_R", "WAIT_W", "PQGen", "Ready", "Wait"]
 __all__ += ["error_from_result", "execute", "wait", "wait_async", "wait_poll"]
@@ -90,7 +88,7 @@ class HookedConnection(BaseConnection[Row]):
         return super()._deallocate(name)
 
 
-def reading_buffered_data(gen: PQGen[T], is_readable: Callable[[], object]) -> PQGen[T]:
+def reading_buffered_data[T](gen: PQGen[T], is_readable: Callable[[], object]) -> PQGen[T]:
     """Run a psycopg generator, and make it try one extra read before it waits on a socket that has no data.
 
     libpq reads only as much of a TLS record as fits into its buffer. The TLS library buffers the remainder, and

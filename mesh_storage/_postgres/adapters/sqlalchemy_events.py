@@ -156,7 +156,8 @@ class ListenerCursor:
         return getattr(self._real(), name)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._real())
+        rows: Iterator[Any] = iter(self._real())
+        return rows
 
     def _real(self) -> Any:
         if self._cursor is None:

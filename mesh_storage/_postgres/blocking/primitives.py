@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, TypeVarTuple
+from typing import Any
 from weakref import WeakMethod
 
 from sqlalchemy.orm import Session
@@ -16,11 +16,6 @@ from sqlalchemy.orm import Session
 from mesh_storage._util import clock
 from mesh_storage._util.platforms import LOCKS_IGNORE_SIGNALS
 from mesh_storage._util.threads import in_thread
-
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _SLICE_S = 0.1
 IS_CANCELLABLE = False
@@ -39,12 +34,12 @@ def running_loop() -> object:
     return None
 
 
-def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
+def call_sqlalchemy[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call a SQLAlchemy function directly. The async API calls it in a greenlet."""
     return function(*args)
 
 
-def call_back(result: T) -> T:
+def call_back[T](result: T) -> T:
     """Return `result` unchanged. The async API awaits it from inside SQLAlchemy's greenlet."""
     return result
 
@@ -58,12 +53,12 @@ def for_caller(session: Session, _bind: object) -> Session:
     return session
 
 
-def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def call_blocking[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a slow function directly. The async API calls it in a thread."""
     return function(*args, **kwargs)
 
 
-def start(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
+def start[*Ts, T](_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> Future[T]:
     """Start `work` in a background thread, where signals cannot interrupt it. It runs even if no caller waits."""
     return in_thread(partial(work, *args))
 
@@ -80,7 +75,7 @@ def start_detached(work: Callable[[], None], clean_up: Callable[[], None]) -> No
     threading.Thread(target=Context().run, args=(run,), name="mesh_storage direct calls", daemon=True).start()
 
 
-def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
+def for_other_threads[T](callback: Callable[[T], object]) -> Callable[[T], object]:
     """Return `callback` itself. Only the async API has to pass a call to an event loop."""
     return callback
 
@@ -95,7 +90,7 @@ def wait_at_most(started: Future[Any], seconds: float) -> None:
     _wait_for_all([started], seconds)
 
 
-def shielded_result(started: Future[T]) -> T:
+def shielded_result[T](started: Future[T]) -> T:
     """Wait for the result of background work."""
     return result_within(started, None)
 
@@ -112,7 +107,7 @@ def join_all(started: Sequence[Future[Any]], *, is_interrupted: bool) -> None:
             future.result()
 
 
-def result_within(future: Future[T], seconds: float | None) -> T:
+def result_within[T](future: Future[T], seconds: float | None) -> T:
     """Wait for the result of another thread's future, and raise `TimeoutError` after `seconds`."""
     if LOCKS_IGNORE_SIGNALS:
         _wait_for_all([future], seconds)
@@ -120,7 +115,7 @@ def result_within(future: Future[T], seconds: float | None) -> T:
     return future.result(seconds)
 
 
-def run_to_end(work: Callable[[*Ts], T], *args: *Ts) -> T:
+def run_to_end[*Ts, T](work: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call `work` directly. The async API runs it to completion even if the calling task is cancelled."""
     return work(*args)
 
@@ -146,7 +141,7 @@ def _wait_in_slices(wait_up_to: Callable[[float], bool], seconds: float | None) 
     return True
 
 
-def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
+def together[T, S](first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple[T, list[S]]:
     """Run the functions concurrently, so that a slow call does not delay the other calls."""
     if not others:
         return first(), []
@@ -155,17 +150,17 @@ def together(first: Callable[[], T], others: Sequence[Callable[[], S]]) -> tuple
         return first(), [future.result() for future in futures]
 
 
-def uninterrupted(_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> T:
+def uninterrupted[*Ts, T](_owner: object, work: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call `work` directly. The async API shields it from cancellation."""
     return work(*args)
 
 
-def run_gracefully(work: Callable[[], T], _ending: Callable[[], None]) -> T:
+def run_gracefully[T](work: Callable[[], T], _ending: Callable[[], None]) -> T:
     """Call `work` directly. The async API asks it to stop gracefully if the calling task is cancelled."""
     return work()
 
 
-def run_cancellable(
+def run_cancellable[T](
     work: Callable[[], T], _reasons: Sequence[Callable[[], bool]], _interval: float, _ending: Callable[[], None]
 ) -> T | None:
     """Call `work` directly, because a thread cannot be cancelled. The async API cancels it for each of the reasons."""

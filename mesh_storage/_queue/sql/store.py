@@ -141,7 +141,7 @@ def in_order(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
     Raises:
         AlreadyExistsError: Two different messages have the same id.
     """
-    if all(map(lt, columns["id"], columns["id"][1:])):
+    if all(map(lt, columns["id"], columns["id"][1:], strict=False)):
         return columns
     rows = sorted(zip(*columns.values(), strict=True), key=itemgetter(0))
     ids = sorted(columns["id"])

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakMethod
 
 from pydantic_core import to_json
@@ -15,7 +15,6 @@ from mesh_storage._cache.change_tracker import CHANGED_KEYS, CachedRead, ChangeT
 from mesh_storage._cache.encoding import LAYOUT, Encoding
 from mesh_storage._cache.redis_client import Address, connect_async, moved_to
 from mesh_storage._mapping.allowlist import READS
-from mesh_storage._mapping.row_loader import M
 from mesh_storage._postgres.transaction.options import READ_ONLY, TransactionOptions
 from mesh_storage._postgres.transaction.retry import LogThrottle
 from mesh_storage._util import clock
@@ -27,6 +26,7 @@ from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.changes import fit_to_role
 from mesh_storage.errors import ClosedError, MeshStorageError, StorageTimeoutError
+from mesh_storage.models.base import Base
 
 logger = logging.getLogger("mesh_storage")
 
@@ -41,7 +41,7 @@ _REFRESHING = TransactionOptions(read_only=True, timeout=1.0, overflow=True)
 # REPEATABLE READ makes the cached rows match the database snapshot that is recorded with them.
 _FILLING = TransactionOptions(read_only=True, isolation="repeatable read")
 
-Load: TypeAlias = Callable[[AsyncTransaction, CachedRead], Awaitable[list[M]]]
+type Load[M] = Callable[[AsyncTransaction, CachedRead], Awaitable[list[M]]]
 """A function that runs a read against the database."""
 
 """Seconds to bypass Redis after a failure, so that few reads wait for a server that is down or rejects requests."""
@@ -156,7 +156,7 @@ class AsyncReader:
         self._records = LogThrottle()
         self._following: AsyncPeriodicTask | None = None
 
-    async def read(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
+    async def read[M: Base](self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Return the cached result if Redis has a valid entry, otherwise the result of `load`."""
         if self.closed or self._pool.closed:
             raise ClosedError("the cache was closed" if self.closed else "the storage was closed")
@@ -194,7 +194,7 @@ class AsyncReader:
         is_filtered = read.aggregate in ("meshes", "nodes", "routes") and any(self._pool.sessions.by_call[READS])
         return not is_filtered and self._pool.listeners.allow_sharing()
 
-    async def _find(self, read: CachedRead, encoding: Encoding[M]) -> list[M] | None:
+    async def _find[M: Base](self, read: CachedRead, encoding: Encoding[M]) -> list[M] | None:
         """Return the objects cached in Redis, or None if there is no valid entry."""
         history = self._changes.moment.history
         entry = await self._entries.get(_name(history, read))
@@ -212,7 +212,7 @@ class AsyncReader:
             return None
         return entities if self._time_to_live(entities) > 0 else None
 
-    async def _load(self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
+    async def _load[M: Base](self, read: CachedRead, encoding: Encoding[M], load: Load[M]) -> list[M]:
         """Read the objects from the database, store them in Redis and return them."""
         stores = self._entries.is_available
         async with await self._pool.acquire(_FILLING if stores else READ_ONLY) as transaction:
@@ -227,7 +227,7 @@ class AsyncReader:
             await self._entries.put(name, position.number, text, min(self._max_age, self._time_to_live(entities)))
         return entities
 
-    def _time_to_live(self, entities: list[M]) -> float:
+    def _time_to_live(self, entities: Sequence[Base]) -> float:
         """Return the seconds until the first of `entities` expires, according to the database clock."""
         expiries = [vars(entity).get("expires_at") for entity in entities]
         return min((self._changes.seconds_until(at) for at in expiries if at is not None), default=float("inf"))

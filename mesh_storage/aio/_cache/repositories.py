@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import EllipsisType
-from typing import Any, Generic, Self, cast
+from typing import Any, Self, cast
 
 from mesh_storage._cache.change_tracker import CachedRead
 from mesh_storage._cache.encoding import Encoding
@@ -12,7 +12,6 @@ from mesh_storage._changes.types import WATCHABLE
 from mesh_storage._kv.sql import key_range
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS
-from mesh_storage._mapping.row_loader import M
 from mesh_storage._nodes.filters import RouteDirection, check_direction, check_mesh_id
 from mesh_storage.aio._cache.reader import AsyncReader
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -26,9 +25,10 @@ from mesh_storage.aio.repositories import (
 )
 from mesh_storage.errors import NotFoundError
 from mesh_storage.models import JSON, ConfigEntry, Mesh, Node, Route, RoutingEntry, StateEntry
+from mesh_storage.models.base import Base
 
 
-class AsyncCachedRepository(Generic[M]):
+class AsyncCachedRepository[M: Base]:
     """Reads one model through the cache, with the same results and errors as the uncached repository."""
 
     def __init__(self, reader: AsyncReader, name: str, repository: Callable[[AsyncTransaction], Any]) -> None:

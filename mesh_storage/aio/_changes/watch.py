@@ -61,12 +61,12 @@ class AsyncWatch:
         """The `clock.now()` time up to which the caller has seen all changes, or None before the first query."""
         return self.follower.seen_at
 
-    def start(self) -> AsyncGenerator[Batch, None]:
+    def start(self) -> AsyncGenerator[Batch]:
         """Return the batches, which depend on the leases around this call and around their first iteration."""
         self._leases = get_held_leases()
         return self._iterate()
 
-    async def _iterate(self) -> AsyncGenerator[Batch, None]:
+    async def _iterate(self) -> AsyncGenerator[Batch]:
         self._leases += get_held_leases()
         if any(term.is_stopping for term in self._leases):  # A loop that restarts its watch would never end.
             await yield_to_leader(*self._leases)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain, groupby
 from operator import itemgetter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from mesh_storage._citus.shard_map import IS_DISTRIBUTED, ShardMap
 from mesh_storage._citus.worker_calls import DELIVERY_NUMBERS
@@ -19,8 +19,6 @@ from mesh_storage._queue.types import Delivery, get_message_id
 from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import InvalidInputError, MeshStorageError
-
-T = TypeVar("T")
 
 Columns = dict[str, list[Any]]
 
@@ -80,7 +78,7 @@ class AsyncWriter(Protocol):
         """Return the statements that cancel a message's deliveries."""
         ...
 
-    def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:
+    def combine[T](self, by_receiver: list[list[T]]) -> list[list[T]]:
         """Combine one list for each receiver into one list for each statement."""
         ...
 
@@ -156,7 +154,7 @@ class AsyncServerWriter(AsyncWriter):
     async def plan_withdrawal(self, message_id: str) -> list[Step]:
         return [(delete.WITHDRAW, {"message_id": message_id})]
 
-    def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:
+    def combine[T](self, by_receiver: list[list[T]]) -> list[list[T]]:
         return [[*chain.from_iterable(by_receiver)]]
 
     def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
@@ -235,7 +233,7 @@ class AsyncCitusWriter(AsyncWriter):
         receivers = sorted(await self._transaction.fetch_all(delete.WITHDRAWN_RECEIVERS, parameters))
         return [(delete.WITHDRAW_FROM_ONE, {**parameters, "receiver": receiver}) for (receiver,) in receivers]
 
-    def combine(self, by_receiver: list[list[T]]) -> list[list[T]]:
+    def combine[T](self, by_receiver: list[list[T]]) -> list[list[T]]:
         return by_receiver
 
     def bind_receivers(self, receivers: list[str]) -> tuple[bool, list[str] | str]:

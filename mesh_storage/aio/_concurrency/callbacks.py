@@ -6,13 +6,9 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
 from concurrent import futures
-from typing import ParamSpec, TypeVar
 
 from mesh_storage._util.arguments import check_arguments, check_function, is_function
 from mesh_storage.errors import InvalidInputError
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def check_work(field: str, function: object) -> None:
@@ -28,14 +24,14 @@ def check_handler(handle: Callable[..., object]) -> None:
     check_arguments("handle", handle, "uow", "delivery")
 
 
-async def call_work(work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+async def call_work[**P, T](work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
     working = work(*args, **kwargs)
     if not inspect.isawaitable(working):
         raise InvalidInputError("work must be a coroutine function (async def)", field="work")
     return await working
 
 
-async def call_handler(handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+async def call_handler[**P, T](handle: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a delivery handler. If the handler awaits a cancelled future, report that as an ordinary handler error."""
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"

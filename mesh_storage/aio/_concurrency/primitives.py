@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, ParamSpec, TypeVar, TypeVarTuple, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakMethod
 
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -17,11 +17,6 @@ from sqlalchemy.orm import Session
 from mesh_storage._adapters.sqlalchemy import await_only, greenlet_spawn
 from mesh_storage._postgres.connect.client_timeouts import GRACE_S
 from mesh_storage._util import clock
-
-P = ParamSpec("P")
-S = TypeVar("S")
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _TICK_S = 0.01
 IS_CANCELLABLE = True
@@ -34,12 +29,12 @@ current_caller: Callable[[], object] = object
 """Returns a new identity for each call, because nothing can make a second call in the middle of a task's call."""
 
 
-async def call_sqlalchemy(function: Callable[[*Ts], T], *args: *Ts) -> T:
+async def call_sqlalchemy[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call a synchronous SQLAlchemy function that may perform I/O, inside SQLAlchemy's greenlet."""
     return await greenlet_spawn(function, *args)
 
 
-def call_back(work: Awaitable[T]) -> T:
+def call_back[T](work: Awaitable[T]) -> T:
     """Await a library coroutine from synchronous code that runs in SQLAlchemy's greenlet."""
     return await_only(work)
 
@@ -63,12 +58,12 @@ def for_caller(session: Session, bind: Any) -> AsyncSession:
     return AsyncSession(bind, sync_session_class=cast("Any", factory))
 
 
-async def call_blocking(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def call_blocking[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a CPU-bound function in a thread, without blocking the event loop."""
     return await asyncio.to_thread(function, *args, **kwargs)
 
 
-def start(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> asyncio.Task[T]:
+def start[*Ts, T](owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> asyncio.Task[T]:
     """Start a background task, which keeps running even if no caller awaits it.
 
     Use `join_owned` to wait for the task.
@@ -88,7 +83,7 @@ def start_detached(work: Callable[[], Coroutine[Any, Any, None]], clean_up: Call
     Context().run(_in_background, work()).add_done_callback(lambda _: clean_up())
 
 
-def for_other_threads(callback: Callable[[T], object]) -> Callable[[T], object]:
+def for_other_threads[T](callback: Callable[[T], object]) -> Callable[[T], object]:
     """Return a function with which any thread can call `callback` in the running event loop."""
     loop = running_loop()
     return lambda argument: loop.call_soon_threadsafe(callback, argument)
@@ -103,9 +98,9 @@ async def wait_at_most(started: asyncio.Task[Any], seconds: float) -> None:
     await asyncio.wait([started], timeout=seconds)
 
 
-async def shielded_result(started: asyncio.Future[T]) -> T:
+async def shielded_result[T](started: asyncio.Future[T]) -> T:
     """Wait for the result of a background task. Cancelling the wait does not cancel that task."""
-    # From Python 3.14, `asyncio.shield` logs a traceback if the task fails after the wait was cancelled.
+    # `asyncio.shield` logs a traceback if the task fails after the wait was cancelled.
     if not started.done():  # Cleanup code relies on getting a finished result without a chance of cancellation.
         await asyncio.wait([started])
     return started.result()
@@ -127,13 +122,13 @@ async def join_all(started: Sequence[asyncio.Task[Any]], *, is_interrupted: bool
             raise result
 
 
-async def result_within(future: Future[T], seconds: float | None) -> T:
+async def result_within[T](future: Future[T], seconds: float | None) -> T:
     """Wait for the result of a thread's future, and raise `TimeoutError` after `seconds`."""
     async with asyncio.timeout(seconds):
         return await asyncio.wrap_future(future)
 
 
-async def uninterrupted(owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
+async def uninterrupted[*Ts, T](owner: object, work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
     """Run `work` shielded from cancellation. If the caller is cancelled, `work` gets `GRACE_S` seconds to finish."""
     task = start(owner, work, *args)
     try:
@@ -143,7 +138,7 @@ async def uninterrupted(owner: object, work: Callable[[*Ts], Coroutine[Any, Any,
         raise
 
 
-async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Callable[[], None]) -> T:
+async def run_gracefully[T](work: Callable[[], Coroutine[Any, Any, T]], ending: Callable[[], None]) -> T:
     """Await `work` until it finishes. If the caller is cancelled, call `ending` to request a graceful stop.
 
     A second cancellation cancels `work` itself.
@@ -163,7 +158,7 @@ async def run_gracefully(work: Callable[[], Coroutine[Any, Any, T]], ending: Cal
     return task.result()
 
 
-async def run_cancellable(
+async def run_cancellable[T](
     work: Callable[[], Coroutine[Any, Any, T]],
     reasons: Sequence[Callable[[], bool]],
     interval: float,
@@ -195,7 +190,7 @@ async def run_cancellable(
     return task.result()
 
 
-async def run_to_end(work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
+async def run_to_end[*Ts, T](work: Callable[[*Ts], Coroutine[Any, Any, T]], *args: *Ts) -> T:
     """Run a coroutine to completion in the background, even if this task is cancelled."""
     return await shielded_result(_in_background(work(*args)))
 
@@ -213,7 +208,7 @@ async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:
             return event.is_set()
 
 
-async def together(
+async def together[T, S](
     first: Callable[[], Awaitable[T]], others: Sequence[Callable[[], Awaitable[S]]]
 ) -> tuple[T, list[S]]:
     """Run the functions concurrently, so that a slow call does not delay the other calls."""
@@ -336,7 +331,7 @@ _background: set[asyncio.Task[Any]] = set()
 _unfinished = WeakKeyDictionary[object, set[asyncio.Task[Any]]]()
 
 
-def _in_background(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def _in_background[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Run a coroutine in a task to completion, whether or not anyone awaits it."""
     task = asyncio.create_task(work)
     _background.add(task)

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from mesh_storage._call_modes import CallMode
 from mesh_storage._citus.shard_map import ShardMap
@@ -41,9 +41,7 @@ from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTime
 from mesh_storage.models import Message
 from mesh_storage.settings import Settings
 
-T = TypeVar("T")
-
-Work = Callable[[AsyncUnitOfWork], Awaitable[T]]
+type Work[T] = Callable[[AsyncUnitOfWork], Awaitable[T]]
 
 _ATTEMPTS = 5
 _MAX_CALLS_FOR_RETRY = 10_000
@@ -112,7 +110,7 @@ class AsyncCallExecutor:
         }
         ReplicaRequirements(options.replica, None, options.max_lag).check(self._by_mode[CallMode.READ])
 
-    async def run(self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901, PLR0912 - function calls would slow down this hot path
+    async def run[T](self, storage: object, mode: CallMode | None, work: Work[T]) -> T:  # noqa: C901, PLR0912 - function calls would slow down this hot path
         """Call `work` in a new unit of work and commit. Retry after a retryable error that committed nothing.
 
         If `mode` is None, `work` is an `AsyncCall`, which the batcher may execute in a batch instead.
@@ -218,7 +216,7 @@ class AsyncCallExecutor:
 
         return await _attempt(context, probe)
 
-    async def _attempt_on_worker(self, context: AsyncUnitOfWorkContext, work: Work[T], timeout: float | None) -> T:
+    async def _attempt_on_worker[T](self, context: AsyncUnitOfWorkContext, work: Work[T], timeout: float | None) -> T:
         """Make an unbatched attempt in a distributed database, within its worker's share of the pool."""
         started = now()
         worker = await self._find_worker(work, timeout)
@@ -266,7 +264,7 @@ class AsyncCallExecutor:
         return context
 
 
-async def _attempt(context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
+async def _attempt[T](context: AsyncUnitOfWorkContext, work: Work[T]) -> T:
     """Call `work` and commit. If the call fails after a write in autocommit mode, set the error's `.committed`."""
     context.call = work
     async with context as uow:

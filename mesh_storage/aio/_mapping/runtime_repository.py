@@ -6,21 +6,19 @@ import builtins
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from functools import partial
 from operator import itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import ref
 
 from mesh_storage._call_modes import autocommits, reads
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.pagination import MAX_ROWS, Page, Position, StreamCursor, decode, encode
-from mesh_storage._mapping.row_loader import M
 from mesh_storage._mapping.table_sql import TableStatements
 from mesh_storage._postgres.statement import Row, Statement, StatementVariants
 from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._citus.writers import AsyncCitusWriter, AsyncServerWriter, AsyncWriter
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import NotFoundError
-
-T = TypeVar("T")
+from mesh_storage.models.base import Base
 
 _NO_LIMIT = 2**31 - 2
 
@@ -29,7 +27,7 @@ def _check_limit(limit: int | None) -> int:
     return _NO_LIMIT if limit is None else min(_NO_LIMIT, validation.integer("limit", limit, 0, 2**31 - 1))
 
 
-class AsyncPaginator(Generic[T]):
+class AsyncPaginator[T]:
     """Keyset pagination. Each page or batch is fetched by one statement that starts after the previous sort key."""
 
     def __init__(
@@ -61,12 +59,12 @@ class AsyncPaginator(Generic[T]):
         """Return up to `limit` rows with one statement."""
         return list(self._load(await self._fetch(None, _check_limit(limit))))
 
-    def stream(self, batch_size: int) -> AsyncGenerator[T, None]:
+    def stream(self, batch_size: int) -> AsyncGenerator[T]:
         """Yield all rows in batches of `batch_size`. No server-side cursor stays open between batches."""
         validation.integer("batch_size", batch_size, 1, MAX_ROWS)
         return self._rows(batch_size)
 
-    async def _rows(self, batch_size: int) -> AsyncGenerator[T, None]:
+    async def _rows(self, batch_size: int) -> AsyncGenerator[T]:
         position = None
         while True:
             rows = await self._fetch(position, batch_size)
@@ -77,7 +75,7 @@ class AsyncPaginator(Generic[T]):
             position = self._position(rows[-1])
 
 
-class AsyncRepository(Generic[M]):
+class AsyncRepository[M: Base]:
     """Access to one model's table for the lifetime of a unit of work."""
 
     _statements: TableStatements[M]
@@ -122,7 +120,7 @@ class AsyncRepository(Generic[M]):
         return variants.single_server if await is_single_server(self._transaction) else variants.distributed
 
 
-class AsyncKeyedRepository(AsyncRepository[M]):
+class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
     """A repository for a model with a string primary key."""
 
     @reads
@@ -170,7 +168,7 @@ class AsyncKeyedRepository(AsyncRepository[M]):
         return await self._by_key().page(after, limit)
 
     @reads
-    def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M, None]:
+    def stream(self, *, batch_size: int = 1000) -> AsyncGenerator[M]:
         """Yield all entries in key order, with at most `batch_size` in memory."""
         return self._by_key().stream(batch_size)
 

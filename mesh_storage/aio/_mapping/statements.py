@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Any
 
 import psycopg
 import sqlalchemy.exc
@@ -22,7 +22,7 @@ from mesh_storage._adapters.sqlalchemy import EAGER
 from mesh_storage._mapping.column_codecs import ColumnCodec, is_sql
 from mesh_storage._mapping.criteria_cache import Bound, Criterion
 from mesh_storage._mapping.eager_loading import Related
-from mesh_storage._mapping.model_info import ForUpdate, M, ModelInfo
+from mesh_storage._mapping.model_info import ForUpdate, ModelInfo
 from mesh_storage._mapping.pagination import KeysetPosition, Listing
 from mesh_storage._mapping.related_objects import list_members
 from mesh_storage._mapping.session import bulk
@@ -37,9 +37,6 @@ from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.models import LogEntry, Message
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 _NO_OP = nullcontext()
 
 _DATA_EXCEPTION = "22"
@@ -47,7 +44,7 @@ _PARAMETER_CONTEXT = re.compile(r".*\$\d+ = '.*'")
 """The CONTEXT field of an error in parsing a bound parameter, which is how a Session sends values."""
 
 
-async def _call_translated(transaction: AsyncTransaction, footprint: Statement, call: Callable[[], T]) -> T:
+async def _call_translated[T](transaction: AsyncTransaction, footprint: Statement, call: Callable[[], T]) -> T:
     """Call a function that uses a session, and translate the errors of SQLAlchemy and the driver."""
     if footprint.writes:
         transaction.require_transaction()
@@ -104,7 +101,7 @@ def _naming_field(transaction: AsyncTransaction, model: ModelInfo[Any], rows: li
         raise transaction.fail(named) if transaction.has_failed() else named from error.__cause__
 
 
-class AsyncSessionCalls(Generic[M]):
+class AsyncSessionCalls[M]:
     """Executes each call in the unit of work's Session, and returns its objects."""
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
@@ -146,7 +143,8 @@ class AsyncSessionCalls(Generic[M]):
         return rows, [entity for entity, *_ in rows[:wanted]]
 
     async def select_keys(self, listing: Listing[M]) -> Sequence[Row]:
-        return await self._read(lambda reader: reader.session.execute(listing.entity_keys()).all())
+        keys: Sequence[Row] = await self._read(lambda reader: reader.session.execute(listing.entity_keys()).all())
+        return keys
 
     async def count(self, criteria: Sequence[Criterion], build_query: Callable[[], Bound] | None = None) -> int:  # noqa: ARG002 - as in `look_up`
         return int((await self._read(lambda reader: reader.select_matching(criteria, func.count())))[0][0])
@@ -188,7 +186,7 @@ class AsyncSessionCalls(Generic[M]):
 
         return await self.write(delete)
 
-    async def _read(
+    async def _read[T](
         self, work: Callable[[Reader[M]], T], load: Sequence[Any] = (), *, for_update: ForUpdate = False
     ) -> T:
         session = session_of(self._transaction)
@@ -214,14 +212,14 @@ class AsyncSessionCalls(Generic[M]):
         with naming_field(self._transaction, model, [assigned]):
             return await self.write(update)
 
-    async def write(self, work: Callable[[AsyncJoinedSession], T]) -> T:
+    async def write[T](self, work: Callable[[AsyncJoinedSession], T]) -> T:
         """Call a function that writes through the session."""
         self._transaction.options.check_writable()
         session = session_of(self._transaction)
         return await _call_translated(self._transaction, self._model.write_footprint, lambda: work(session))
 
 
-class AsyncPrecompiledReader(Generic[M]):
+class AsyncPrecompiledReader[M]:
     """Executes each read as SQL of the library's own. `load` holds the items that `checked_load` returns."""
 
     __slots__ = ("_model", "_transaction")
@@ -310,7 +308,7 @@ class AsyncPrecompiledReader(Generic[M]):
             loader.give(entities, rows, self._build(loader.target, rows, for_update))
 
 
-class AsyncEntryReader(AsyncPrecompiledReader[M]):
+class AsyncEntryReader[M](AsyncPrecompiledReader[M]):
     """Returns runtime entries, and lets the commit refuse an assignment to one of them that is not stored."""
 
     __slots__ = ()
@@ -328,7 +326,7 @@ def loads_only_columns(mapper: Any) -> bool:
     return is_plain and all(link.lazy not in (*EAGER, "noload", None) for link in mapper.relationships)
 
 
-class AsyncJoiningReader(AsyncPrecompiledReader[M]):
+class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
     """Returns the session's object for each row."""
 
     __slots__ = ()

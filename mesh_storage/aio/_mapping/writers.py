@@ -12,7 +12,7 @@ from copy import copy
 from functools import partial
 from itertools import chain
 from operator import itemgetter
-from typing import Any, Generic, cast
+from typing import Any, cast
 
 from sqlalchemy.orm.attributes import flag_modified, instance_dict, instance_state, set_committed_value
 
@@ -20,7 +20,7 @@ from mesh_storage._adapters.sqlalchemy import STATE, expunge_alone, originals_of
 from mesh_storage._mapping import array_writes, mutation_tracking
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.criteria_cache import Bound
-from mesh_storage._mapping.model_info import M, ModelInfo, model_of
+from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.matching import (
     Found,
@@ -50,7 +50,7 @@ _PUT_ATTEMPTS = 5
 _get_id = itemgetter("id")
 
 
-class AsyncFlushWriter(Generic[M]):
+class AsyncFlushWriter[M]:
     """Writes the objects of one call."""
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:
@@ -324,7 +324,7 @@ def fits_arrays(model: ModelInfo[Any], entities: list[Any]) -> bool:
     )
 
 
-class AsyncArrayWriter(Generic[M]):
+class AsyncArrayWriter[M]:
     """Writes objects for which `fits_arrays` is true. In an application's unit of work, they then join its session."""
 
     def __init__(self, transaction: AsyncTransaction, model: ModelInfo[M]) -> None:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import psycopg
 import sqlalchemy
@@ -34,8 +34,6 @@ from mesh_storage.aio._postgres.connection import AsyncServerConnection
 from mesh_storage.aio._postgres.deadline_connection import IDLE, LOST
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
-
-TransactionT = TypeVar("TransactionT")
 
 # The statements that begin a transaction with a timeout, or behind a pooler such as PgBouncer in transaction mode.
 # SET takes no snapshot, so the first query after these statements determines what the transaction sees.
@@ -119,7 +117,7 @@ def _limits(deadline: float, idle_ms: int, transaction_ms: int | None) -> tuple[
     return (b"SET LOCAL transaction_timeout = 0", start) if transaction_ms else (start,)
 
 
-class AsyncLender(Protocol[TransactionT]):
+class AsyncLender[TransactionT](Protocol):
     """The part of a connection pool that its transactions and their repositories use."""
 
     server: Server
@@ -157,7 +155,7 @@ class _NoConnection:
 NO_CONNECTION: Any = _NoConnection()
 
 
-class AsyncCheckout(Generic[TransactionT]):
+class AsyncCheckout[TransactionT]:
     """One loan of a pooled connection. A transaction replaces it when it moves to or from a replica."""
 
     is_lost: bool = False

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DisconnectionError
@@ -20,8 +19,6 @@ from mesh_storage.aio._postgres.deadline_connection import IDLE, AsyncDeadlineCo
 
 logger = logging.getLogger("mesh_storage")
 
-Ts = TypeVarTuple("Ts")
-T = TypeVar("T")
 
 _DRIVER_OPTIONS = ("isolation_level", "postgresql_readonly", "postgresql_deferrable")
 
@@ -144,7 +141,7 @@ class AsyncListenerEvents:
             return False
         return True
 
-    def _call(self, begin: bytes | None, emit: Callable[[*Ts], T], *args: *Ts) -> T:
+    def _call[*Ts, T](self, begin: bytes | None, emit: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call listeners. As on an engine, the settings that they change do not cause a reset of the server session."""
         connection = self._connection
         usual_begin = connection.begin

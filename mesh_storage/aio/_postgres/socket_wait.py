@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import socket
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 
@@ -24,8 +24,6 @@ from mesh_storage._postgres.adapters.psycopg_calls import (
 )
 from mesh_storage._postgres.connect.client_timeouts import POLL_S
 from mesh_storage._util import clock
-
-T = TypeVar("T")
 
 MAY_BLOCK_MS = 0
 """The async API never blocks on the socket, because that would stall the event loop."""
@@ -53,7 +51,7 @@ class AsyncSocketWaiter:
         self._timer_at = math.inf
         self._turn = 0.0
 
-    async def wait(self, gen: PQGen[T], fileno: int, interval: float = POLL_S, timeout: float | None = None) -> T:
+    async def wait[T](self, gen: PQGen[T], fileno: int, interval: float = POLL_S, timeout: float | None = None) -> T:
         """Run a psycopg generator, waiting for the socket as needed. The arguments match `psycopg.waiting`.
 
         Raises:

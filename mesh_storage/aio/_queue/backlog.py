@@ -60,7 +60,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         return await self._paginate_dead(receiver).page(after, limit)
 
     @reads
-    def stream_dead(self, receiver: str | None = None, *, batch_size: int = 1000) -> AsyncGenerator[Delivery, None]:
+    def stream_dead(self, receiver: str | None = None, *, batch_size: int = 1000) -> AsyncGenerator[Delivery]:
         """Yield all deliveries that `dead` lists, with at most `batch_size` in memory."""
         return self._paginate_dead(receiver).stream(batch_size)
 
@@ -74,7 +74,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         return await self._paginate_results(message_id).page(after, limit)
 
     @reads
-    def stream_results(self, message_id: str, *, batch_size: int = 1000) -> AsyncGenerator[Result, None]:
+    def stream_results(self, message_id: str, *, batch_size: int = 1000) -> AsyncGenerator[Result]:
         """Yield all outcomes that `results` lists, with at most `batch_size` in memory."""
         return self._paginate_results(message_id).stream(batch_size)
 

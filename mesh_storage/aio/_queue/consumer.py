@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakMethod
 
 from mesh_storage._mapping.mutation_tracking import RetriedValues
@@ -50,7 +50,6 @@ from mesh_storage.errors import ClosedError, ConflictError, InvalidInputError, M
 
 logger = logging.getLogger("mesh_storage")
 
-T = TypeVar("T")
 
 _MAX_IDLE_S = 10.0
 """Seconds after which an idle consumer on Citus claims anyway. Unlike a poll, a claim needs no correct shard map."""
@@ -488,7 +487,7 @@ class AsyncConsumer:
                 failed += group
         return failed
 
-    async def _in_own_transaction(
+    async def _in_own_transaction[T](
         self, options: TransactionOptions, receiver: str, step: Callable[[AsyncConsumerQueue], Awaitable[T]]
     ) -> T:
         """Run one queue operation in a separate unit of work, on the server that stores the receiver."""

@@ -30,7 +30,6 @@ from mesh_storage._queue.types import (
 )
 from mesh_storage._util.arguments import Duration
 from mesh_storage._util.backoff import with_jitter
-from mesh_storage.aio._citus.writers import T
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository
 from mesh_storage.errors import ConflictError
 from mesh_storage.models import Message
@@ -144,7 +143,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
     async def _receiver_parameter(self, receivers: list[str]) -> tuple[bool, list[str] | str]:
         return (await self._load_writer()).bind_receivers(receivers)
 
-    async def _combine(self, groups: list[list[T]]) -> list[list[T]]:
+    async def _combine[T](self, groups: list[list[T]]) -> list[list[T]]:
         """Combine one list for each receiver into one list for each statement."""
         return (await self._load_writer()).combine(groups) if len(groups) > 1 else groups
 

@@ -64,14 +64,14 @@ async def _call(
 def _stream(
     unit: UnitOfWorkObserver,
     operation: OperationObserver,
-    method: Callable[..., AsyncGenerator[Any, None]],
+    method: Callable[..., AsyncGenerator[Any]],
     /,
     *args: Any,
     **kwargs: Any,
-) -> AsyncGenerator[Any, None]:
+) -> AsyncGenerator[Any]:
     """Instrument a generator method, from the first row requested until the generator is exhausted or closed."""
 
-    async def measured(rows: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    async def measured(rows: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
         started = time.perf_counter()
         span = unit.start(operation, args, kwargs, current=False)
         try:

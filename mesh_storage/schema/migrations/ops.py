@@ -131,7 +131,7 @@ def begin_with(work: Callable[[], None]) -> None:
     def attempt() -> None:
         try:
             work()
-        except (InUseError, sqlalchemy.exc.DBAPIError):
+        except InUseError, sqlalchemy.exc.DBAPIError:
             _end_transaction()  # Release the locks, so that no other session is blocked during the retry delay.
             raise
 

@@ -103,7 +103,7 @@ def _load_sheets(data: bytes, source: str, wanted: str | None, budget: SizeBudge
                 with closing(openpyxl.load_workbook(io.BytesIO(data), read_only=True)) as workbook:
                     sheets = {title: _mark_formulas(workbook[title], lines) for title, lines in sheets.items()}
         return {title: lines for title, lines in sheets.items() if lines}
-    except (InvalidInputError, MemoryError):
+    except InvalidInputError, MemoryError:
         raise
     except Exception as error:  # noqa: BLE001 - openpyxl raises many types for a damaged file
         cause = f"the file is not a valid workbook ({error}); save it as .xlsx without a password, or as CSV"
