@@ -55,6 +55,8 @@ class Server:
         if term < self.term or (index >= self.boundary[0] and self.term_at(index) != previous_term):
             return False
         for place, entry in enumerate(entries, index + 1):
+            if place < self.boundary[0] and entry[0] > self.boundary[1]:  # Terms never decrease along a log.
+                return False
             if place >= self.boundary[0] and self.term_at(place) != entry[0]:
                 if place <= max(self.commit, self.boundary[0]):
                     return False
