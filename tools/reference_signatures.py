@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import re
+from annotationlib import Format
 from typing import Any
 
 from mesh_storage import NodeFilters
@@ -38,7 +39,7 @@ def is_fixture(function: object) -> bool:
 
 def _format_parameters(function: Any, model: str) -> list[str]:
     parts: list[str] = []
-    parameters = inspect.signature(function).parameters
+    parameters = inspect.signature(function, annotation_format=Format.STRING).parameters
     filters = NodeFilters.__annotations__.keys()
     has_filters = filters <= parameters.keys()
     for parameter in parameters.values():
@@ -57,7 +58,9 @@ def _format_parameters(function: Any, model: str) -> list[str]:
 
 def _format_result(function: Any, model: str) -> str:
     """Format the type that the caller receives. For a decorated generator, it differs from the annotation."""
-    annotation = _format_annotation(inspect.signature(function).return_annotation, model)
+    annotation = _format_annotation(
+        inspect.signature(function, annotation_format=Format.STRING).return_annotation, model
+    )
     if is_fixture(function):
         return YIELDS.sub(r"\1", annotation)
     if getattr(function, "__globals__", None) is vars(contextlib):  # `contextmanager` has defined this wrapper.

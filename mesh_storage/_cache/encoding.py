@@ -1,7 +1,5 @@
 """Encode model objects as JSON for Redis. Pickle would let anyone with write access to Redis execute code."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable

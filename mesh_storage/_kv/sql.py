@@ -1,7 +1,5 @@
 """SQL statements for the key-value tables, including expiry, compare-and-set and prefixes without wildcards."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from mesh_storage._kv.timing import RESERVED_PREFIX

@@ -5,8 +5,6 @@ sort key holds the value of each ORDER BY expression as text. The server parses 
 have any comparable type.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

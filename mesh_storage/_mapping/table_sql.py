@@ -1,7 +1,5 @@
 """Basic SQL statements and validation for each model, shared by the sync and async repositories."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Convert named node filters and sort orders, such as `status=` and `"last_seen"`, to listing criteria."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta

@@ -10,8 +10,6 @@ Under a listener that could select a tenant, the shared query runs without liste
 Its result is only a hint: a woken caller claims in its own context, and may find nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The base classes of the runtime key-value repositories: state, node states, routing table and runtime config."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The repositories of a storage, and views of a storage with other options."""
 
-from __future__ import annotations
-
 from operator import attrgetter, methodcaller
 from typing import Any, cast, overload
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_type_hints
 
 import pytest
 from sqlalchemy import make_url
@@ -64,3 +64,9 @@ def test_password_provider_gets_its_arguments(mesh_storage_url):
 
     with MeshStorage.open(settings=Settings(url=mesh_storage_url, password_provider=provide)):
         assert users == {url.username}
+
+
+@pytest.mark.parametrize(("repository", "method"), [("nodes", "add"), ("state", "get"), ("runtime_config", "get")])
+def test_type_hints_of_generic_repository_can_be_resolved(uow, repository, method):
+    """A `__future__` import in the repository's module would hide the class's type parameter."""
+    assert get_type_hints(getattr(getattr(uow, repository), method))["return"].__name__ == "M"

@@ -1,7 +1,5 @@
 """Perform a repository's read with a query of the Session, which loads the same attributes as the fast path."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read-only repositories that are served from the Redis cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import EllipsisType
 from typing import Any, Self, cast

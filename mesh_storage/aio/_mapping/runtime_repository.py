@@ -1,7 +1,5 @@
 """The base classes of the runtime repositories: pagination, and operations by primary key."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
 from functools import partial

@@ -3,8 +3,6 @@
 The objects of a precompiled read are detached, or join `uow.session` as if it had loaded them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

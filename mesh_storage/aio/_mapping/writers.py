@@ -3,8 +3,6 @@
 The arrays serve only new, plain meshes, nodes and routes. Any other object joins the Session.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ The connection's status is the only record of whether BEGIN has been sent. BEGIN
 and again with the first statement after a commit.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
