@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import subprocess
+import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -16,15 +18,10 @@ class MissingCommitError(Exception):
     """A commit cannot be read from Git history."""
 
 
-def _extract(archive: bytes, directory: Path, *options: str) -> None:
-    """Extract a tar archive. `tarfile` has no safe filter in Python 3.11.2, which Debian 12 has."""
-    directory.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["tar", "-xf", "-", "--no-same-owner", *options], input=archive, cwd=directory, check=True)
-
-
 def extract_backup(sample: Path, directory: Path) -> Path:
     """Extract the backup of a sample in tests/stored, and return its path."""
-    _extract((sample / "backup.tar.gz").read_bytes(), directory, "-z")
+    with tarfile.open(sample / "backup.tar.gz") as archive:
+        archive.extractall(directory, filter="data")
     return directory / "backup"
 
 
@@ -43,4 +40,7 @@ def extract_commit(commit: str, directory: Path, *paths: str) -> None:
             f"commit {commit} is not in this checkout ({git.stderr.decode().strip()}): "
             "use a Git clone, and run git fetch --unshallow if it is shallow"
         )
-    _extract(git.stdout, directory, "--exclude=mesh_storage/alembic")  # Only an editable install needs this link.
+    with tarfile.open(fileobj=io.BytesIO(git.stdout)) as archive:
+        # Only an editable install needs this link.
+        members = [member for member in archive if member.name != "mesh_storage/alembic"]
+        archive.extractall(directory, members, filter="data")

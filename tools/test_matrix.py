@@ -1,8 +1,8 @@
 """Run the tests on a temporary server for each of PostgreSQL 15 to 19, and report versions that are missing.
 
-python tools/test_matrix.py [--require] [VERSION ...] [-- pytest arguments]
+python tools/test_matrix.py [--require] [--install] [VERSION ...] [-- pytest arguments]
 
-`--require` installs a missing version from conda-forge into build/programs, with micromamba, mamba or conda.
+`--install` installs a missing version from conda-forge into build/programs, with micromamba, mamba or conda.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ WHERE = (
 )
 ROOT = Path(__file__).parent.parent
 DOWNLOADS = ROOT / "build" / "programs"
-"""The directory in which `--require` installs missing versions."""
+"""The directory in which `--install` installs missing versions."""
 
 
 def find(version: str) -> Path | None:
@@ -57,15 +57,16 @@ def find(version: str) -> Path | None:
         return None
 
 
-def install(version: str) -> Path:
-    """Install a PostgreSQL version from conda-forge, and return its binary directory."""
+def install(version: str) -> Path | None:
+    """Install a PostgreSQL version from conda-forge, and return its binary directory, or None on failure."""
     installer = shutil.which("micromamba") or shutil.which("mamba") or shutil.which("conda")
     if installer is None:
-        raise SystemExit(f"PostgreSQL {version} was not found: install it, or put micromamba on PATH")
+        print(f"PostgreSQL {version} was not found: install it, or put micromamba on PATH", file=sys.stderr)
+        return None
     prefix = DOWNLOADS / f"postgresql-{version}"
     options = ["--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]
-    subprocess.run([installer, "create", *options, "--prefix", prefix, f"postgresql={version}"], check=True)
-    return prefix / "bin"
+    subprocess.run([installer, "create", *options, "--prefix", prefix, f"postgresql={version}"], check=False)
+    return find(version)
 
 
 def account() -> tuple[int, int] | tuple[None, None]:
@@ -148,12 +149,13 @@ def main(arguments: Sequence[str]) -> int:
     own = arguments[:own_end]
     for_pytest = arguments[own_end + 1 :]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--require", action="store_true", help="install a version that is not found, or fail")
+    parser.add_argument("--require", action="store_true", help="fail if a version is not found")
+    parser.add_argument("--install", action="store_true", help="try to install a version that is not found")
     parser.add_argument("versions", nargs="*", metavar="VERSION", help=f"default: {', '.join(VERSIONS)}")
     given = parser.parse_args(own)
     results: dict[str, str] = {}
     for version in given.versions or VERSIONS:
-        programs = find(version) or (install(version) if given.require else None)
+        programs = find(version) or (install(version) if given.install else None)
         if programs is None:
             results[version] = "skipped: not found"
             continue
@@ -169,8 +171,9 @@ def main(arguments: Sequence[str]) -> int:
     for version, result in results.items():
         print(f"PostgreSQL {version}: {result}")
     failed = any(result.startswith("failed") for result in results.values())
+    skipped = any(result.startswith("skipped") for result in results.values())
     nothing_ran = all(result.startswith("skipped") for result in results.values())
-    return int(failed or nothing_ran)
+    return int(failed or nothing_ran or (given.require and skipped))
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       # The runner's conda installs the PostgreSQL version if it is missing.
-      - run: make test-matrix MATRIX='--require ${{ matrix.postgresql }}' QUICK=1
+      - run: make test-matrix MATRIX='--install --require ${{ matrix.postgresql }}' QUICK=1
 
   citus:
     name: Citus, ${{ matrix.mode }} mode
