@@ -33,7 +33,8 @@ _DECODE_BATCH_SIZE = 2**18
 _EXPONENT_FROM = 1e16
 """`repr()` and `json` write floats of this magnitude or greater with an exponent."""
 
-_sorted = json.JSONEncoder(sort_keys=True).encode
+# An array column or a custom serializer allows values that are not JSON. `same` needs only their types.
+_sorted = json.JSONEncoder(sort_keys=True, default=lambda value: type(value).__name__).encode
 
 MAX_DEPTH = 200
 """Maximum nesting depth of lists and dicts. This is the limit of pydantic-core's fast parser."""
@@ -128,7 +129,10 @@ def same(one: JSON, other: JSON) -> bool:
     """
     # Compare with `==` first, so that unequal values are never encoded. Encoding can fail if another service has stored
     # an extremely long integer.
-    return one == other and _sorted(one) == _sorted(other)
+    try:
+        return one == other and _sorted(one) == _sorted(other)
+    except TypeError:  # The keys are not JSON or cannot be sorted, so only a write can tell.
+        return False
 
 
 def loads(text: str | bytes) -> JSON:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import enum
 import inspect
 import uuid
@@ -194,6 +195,36 @@ def test_repository_writes_reads_filters_and_sorts_every_column_type(uow: UnitOf
             except sa.exc.StatementError:
                 continue  # SQLAlchemy does not support this comparison for this type.
             assert rows.count(criterion) == counted
+    entity = rows.get(2)
+    entity.x = copy.deepcopy(entity.x)  # An equal value is compared more closely, also if it is not JSON.
+    assert rows.update(entity).x == other
+
+
+class ByUuid(sa.TypeDecorator):
+    impl = pg.JSONB
+    cache_ok = True
+
+    def process_bind_param(self, value, _dialect):
+        return {str(key): member for key, member in value.items()}
+
+    def process_result_value(self, value, _dialect):
+        return {uuid.UUID(key): member for key, member in value.items()}
+
+
+class Keyed(Kinds):
+    __tablename__ = "keyed"
+
+    id = mapped_column(sa.Integer, primary_key=True)
+    x = mapped_column(ByUuid)
+
+
+def test_equal_document_whose_keys_are_not_json_can_be_assigned(uow):
+    rows = create(uow, Keyed)
+    entity = rows.add(Keyed(x={IDS[0]: 1}))
+    entity.x = {IDS[0]: True}
+    rows.update(entity)
+    uow.session.expunge_all()
+    assert rows.get(1).x[IDS[0]] is True
 
 
 @pytest.mark.parametrize(
