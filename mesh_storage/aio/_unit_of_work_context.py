@@ -31,15 +31,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
     """The retry state, if this unit of work is an attempt of `run` or of a direct call that is retried."""
     call: object = None
     """The direct call that this unit of work runs, if any."""
-    is_callers = False
-    """Whether the application opened this unit of work."""
     calls_handler = False
     """Whether this unit of work is passed to `handler`, unlike those in which a consumer claims deliveries."""
-    uses_default_isolation = False
-    """Whether this unit of work runs the application's code. The library's own work runs at READ COMMITTED."""
     _outer: AsyncUnitOfWorkContext | None = None
-    is_lazy = False
-    """Whether the first statement acquires the connection, as in a Session. Otherwise, entering the block does."""
     transaction_class = AsyncTransaction
     """The class of a lazy transaction."""
     is_observed = True
@@ -50,6 +44,13 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         self._pool = pool
         self._options = options
         self._commits = True
+        # Python assigns an attribute more slowly if the class has a default for it.
+        self.is_callers = False
+        """Whether the application opened this unit of work."""
+        self.uses_default_isolation = False
+        """Whether this unit of work runs the application's code. The library's own work runs at READ COMMITTED."""
+        self.is_lazy = False
+        """Whether the first statement acquires the connection, as in a Session. Otherwise, entering the block does."""
         self.reader: AsyncReplicaReader | None = None
         """The replica selector, if the caller asked to read from a replica."""
         self.handler: object = None
@@ -190,8 +191,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
     """The unit of work of a handler that may wait for something else first. The slow log omits that time."""
 
-    is_lazy = True
-    uses_default_isolation = True
+    def __init__(self, storage: object, pool: AsyncPool, options: TransactionOptions) -> None:
+        super().__init__(storage, pool, options)
+        self.is_lazy = self.uses_default_isolation = True
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
