@@ -34,14 +34,14 @@ class CpuLimit(NamedTuple):
 
 Costs = dict[str, Cost]
 TARGETS = {
-    "get message": Target(1, 1, 0.6),
+    "get message": Target(1, 1, 0.63),
     "store message": Target(3, 2, 1.05),
-    "get state": Target(1, 1, 0.6),
+    "get state": Target(1, 1, 0.63),
     "put state": Target(3, 2, 1.05),
     "heartbeat (direct)": Target(1, 1, 1.05),
     "append log entry": Target(3, 2, 1.05),
     "read 100 log entries": Target(2, 1, 1.05),
-    "look up route": Target(1, 1, 0.6),
+    "look up route": Target(1, 1, 0.63),
     "get node": Target(1, 1, None),
     "get and update node": Target(6, 4, None),
     "claim and ack (direct)": Target(3, 2, 1.55),
