@@ -82,6 +82,8 @@ class Report:
         """Replace the results that a later run has measured again."""
         comparisons = {(one.workload, one.baseline): one for one in (*self.comparisons, *partial_run.comparisons)}
         self.comparisons = [*comparisons.values()]
+        repeated = {one.workload for one in partial_run.comparisons}
+        self.failures = [name for name in self.failures if name not in repeated]
         self.measurements |= partial_run.measurements
         self.growth = partial_run.growth or self.growth
         self.node_listings |= partial_run.node_listings

@@ -132,6 +132,7 @@ def test_published_comparisons_match_a_complete_run() -> None:
 def test_page_command_merges_a_partial_run(page_copy, tmp_path):
     results = Path(shutil.copy(page.RESULTS, tmp_path))
     expected = Report.from_json(results.read_text())
+    results.write_text(dataclasses.replace(expected, failures=[expected.comparisons[1].workload]).json())
     expected.comparisons[1] = dataclasses.replace(expected.comparisons[1], cpu_ratio=123.0)
     partial_run = tmp_path / "partial.json"
     arguments = [str(results), "--merge", str(partial_run), "--page", str(page_copy)]
