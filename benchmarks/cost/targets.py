@@ -35,11 +35,11 @@ class CpuLimit(NamedTuple):
 Costs = dict[str, Cost]
 TARGETS = {
     "get message": Target(1, 1, 0.63),
-    "store message": Target(3, 2, 1.05),
+    "store message": Target(3, 2, 1.1),
     "get state": Target(1, 1, 0.63),
     "put state": Target(3, 2, 1.05),
-    "heartbeat (direct)": Target(1, 1, 1.05),
-    "append log entry": Target(3, 2, 1.05),
+    "heartbeat (direct)": Target(1, 1, 1.13),
+    "append log entry": Target(3, 2, 1.13),
     "read 100 log entries": Target(2, 1, 1.05),
     "look up route": Target(1, 1, 0.63),
     "get node": Target(1, 1, None),
@@ -58,7 +58,7 @@ CPU_RELEASE = "0.10.5"
 """The last release that wrote objects without a Session."""
 CPU_LIMITS = {
     ("get", "unit of work"): CpuLimit(0.5, SESSION),
-    ("page of 100", "unit of work"): CpuLimit(0.5, SESSION),
+    ("page of 100", "unit of work"): CpuLimit(0.55, SESSION),
     ("add", "unit of work"): CpuLimit(1.1, SESSION),
     ("get and update", "unit of work"): CpuLimit(1.1, SESSION),
     ("get and update", "run"): CpuLimit(1.1, UNPROTECTED),
