@@ -33,8 +33,6 @@ _DECODE_BATCH_SIZE = 2**18
 _EXPONENT_FROM = 1e16
 """`repr()` and `json` write floats of this magnitude or greater with an exponent."""
 
-# An array column or a custom serializer allows values that are not JSON. `same` needs only their types.
-_sorted = json.JSONEncoder(sort_keys=True, default=lambda value: type(value).__name__).encode
 
 MAX_DEPTH = 200
 """Maximum nesting depth of lists and dicts. This is the limit of pydantic-core's fast parser."""
@@ -120,6 +118,14 @@ def _write_plain(values: list[JSON], field: str) -> Written | None:
     if decoded != values or _may_be_changed(together):
         return None
     return Written(texts, decoded)
+
+
+def _name_type(value: object) -> str:
+    """Stand in for a value that is not JSON, which an array column or a custom serializer allows."""
+    return type(value).__name__
+
+
+_sorted = json.JSONEncoder(sort_keys=True, default=_name_type).encode
 
 
 def same(one: JSON, other: JSON) -> bool:
