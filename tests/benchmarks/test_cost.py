@@ -59,9 +59,9 @@ def test_every_call_with_a_cpu_limit_is_timed(api, monkeypatch):
 
 
 def test_calls_are_compared_with_their_own_baselines():
-    counts = {"get message": 61, "get state": 59, "get node": 300}
+    counts = {"get message": 64, "get state": 62, "get node": 300}
     misses = find_misses({name: Cost(1, 1, n) for name, n in counts.items()}, dict.fromkeys(counts, Cost(1, 1, 100)))
-    assert [miss.split(" times")[0] for miss in misses] == ["get message takes 0.610"]
+    assert [miss.split(" times")[0] for miss in misses] == ["get message takes 0.640"]
 
 
 @pytest.mark.parametrize(
