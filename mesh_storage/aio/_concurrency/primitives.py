@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakMethod
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from mesh_storage._adapters.sqlalchemy import await_only, greenlet_spawn
+from mesh_storage._adapters.sqlalchemy import await_, greenlet_spawn
 from mesh_storage._postgres.connect.client_timeouts import GRACE_S
 from mesh_storage._util import clock
 
@@ -36,7 +36,7 @@ async def call_sqlalchemy[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T
 
 def call_back[T](work: Awaitable[T]) -> T:
     """Await a library coroutine from synchronous code that runs in SQLAlchemy's greenlet."""
-    return await_only(work)
+    return await_(work)
 
 
 def check_awaited() -> None:
@@ -45,7 +45,7 @@ def check_awaited() -> None:
     async def do_nothing() -> None:
         pass
 
-    await_only(do_nothing())
+    await_(do_nothing())
 
 
 def for_caller(session: Session, bind: Any) -> AsyncSession:
