@@ -1,4 +1,4 @@
-"""Only the transaction and its checkout assign their own attributes. Other code calls a method that names the step."""
+"""Only the transaction and its parts assign their own attributes. Other code calls a method that names the step."""
 
 import ast
 import re
@@ -7,8 +7,22 @@ import pytest
 
 from tests.test_layers import TREES
 
-OWNERS = {"aio._postgres.transaction": "AsyncTransaction", "aio._postgres.checkout": "AsyncCheckout"}
-OTHER_CLASSES = {"call.state", "connection.state", "context.is_callers", "transaction.connection.state"}
+OWNERS = {
+    "aio._postgres.transaction": "AsyncTransaction",
+    "aio._postgres.checkout": "AsyncCheckout",
+    "_postgres.transaction.commits": "Commits",
+    "_postgres.transaction.notifications": "PendingNotifications",
+    "_postgres.transaction.savepoints": "OpenSavepoints",
+    "_mapping.caller_objects": "CallerObjects",
+}
+OTHER_CLASSES = {
+    "call.state",
+    "connection.channels",
+    "connection.state",
+    "context.is_callers",
+    "context.retry",
+    "transaction.connection.state",
+}
 """The assignments to an attribute that only has the same name as one of theirs."""
 
 
@@ -41,7 +55,7 @@ def find_outside_assignments(tree):
     }
 
 
-def test_no_other_code_assigns_to_a_transaction_or_its_checkout():
+def test_no_other_code_assigns_to_a_transaction_or_its_parts():
     # The layers keep every other package from importing these classes, and `sync` is generated.
     found = {name: find_outside_assignments(tree) for name, tree in TREES.items() if name.startswith("aio")}
     found["aio._postgres.transaction"] -= {"other.checkout", "other.failure"}  # These belong to the same class.

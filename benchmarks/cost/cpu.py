@@ -146,8 +146,8 @@ async def _time_requests(pipe: Connection, api: str) -> None:
                     call = partial(storage.run, work if is_async else partial(_run_at_once, work))
                     clock = time.perf_counter
                 if form == UNPROTECTED:
-                    transaction = "aio._postgres.transaction.Async" if is_async else "sync._postgres.transaction."
-                    stack.enter_context(patch(f"mesh_storage.{transaction}Transaction._create_token", lambda *_: None))
+                    api = "aio" if is_async else "sync"
+                    stack.enter_context(patch(f"mesh_storage.{api}._postgres.commit._create_token", lambda *_: None))
                 gc.collect()
                 started = clock()
                 for _ in range(repetitions):

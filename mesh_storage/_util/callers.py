@@ -14,7 +14,7 @@ _reported = Counter[tuple[str, str]]()
 OPEN_UNIT: ContextVar[Any] = ContextVar("mesh_storage unit of work", default=None)
 """The context manager of the innermost writable unit of work, of either API. Tasks and threads may inherit it."""
 EDITING: ContextVar[Any] = ContextVar("mesh_storage transaction", default=None)
-"""The transaction whose rollback undoes the edits of outside objects that are made in this context."""
+"""The `CallerObjects` that record the edits of outside objects in this context, so that a rollback can undo them."""
 
 
 def find_call_site() -> str:

@@ -14,6 +14,7 @@ from mesh_storage.aio._citus.worker_pools import AsyncWorkerPools
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy, together
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplica
+from mesh_storage.aio._postgres.server_state import query_server_state
 from mesh_storage.errors import ClosedError, MeshStorageError
 from mesh_storage.health import Health
 from mesh_storage.schema.deploy import locate
@@ -62,9 +63,9 @@ async def _query_primary(pool: AsyncPool, timeout: float, *, with_position: bool
             )
             try:
                 if with_position:
-                    primary = await transaction.server_state()
+                    primary = await query_server_state(transaction)
                 transaction.connection.is_shared = True
-                if transaction.needs_begin:
+                if transaction.checkout.needs_begin:
                     await transaction.perform(transaction.begin)
                 tables, missing = await transaction.perform(call_sqlalchemy, locate, transaction.connection.sqlalchemy)
                 facts = replace(

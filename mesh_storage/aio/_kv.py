@@ -20,6 +20,7 @@ from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres.statement import Row, Statement
 from mesh_storage._util.arguments import Duration
 from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, AsyncPaginator
+from mesh_storage.aio._postgres.transaction import without_autoflush
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.models.base import Base, mark_stored
 
@@ -66,21 +67,21 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
             is_in_place = isinstance(attributes.get(name), (dict, list)) and not state.attrs[name].history.has_changes()
             sent, stored = statements.check_value(getattr(entry, name))
             parameters = {"key": statements.check_key.one(key), "value": sent, "expected_version": expected}
-            with transaction.without_autoflush([entry]):
+            with without_autoflush(transaction, [entry]):
                 await self._reject_other_changes(entry, key)
                 if (row := await transaction.fetch_one(statements.update, parameters)) is None:
                     raise await self._explain_failed_update(key, expected)
         finally:  # An error tells the caller that the change is not stored.
-            if (edited := transaction.edited_entries) and edited.pop(id(entry), None) is not None:
-                transaction.scopes.on_savepoint_rollback(partial(edited.update, {id(entry): entry}))
+            if (edited := transaction.objects.edited_entries) and edited.pop(id(entry), None) is not None:
+                transaction.objects.scopes.on_savepoint_rollback(partial(edited.update, {id(entry): entry}))
         if entry not in (transaction.session or ()):
-            transaction.scopes.note_joining(state)
+            transaction.objects.scopes.note_joining(state)
             if is_in_place:
-                transaction.scopes.on_savepoint_rollback(partial(note_undone, state, name))
+                transaction.objects.scopes.on_savepoint_rollback(partial(note_undone, state, name))
         for name, value in zip(statements.names, (key, stored, *row), strict=True):
             set_committed_value(entry, name, value)
         mark_stored(entry)
-        return self._transaction.watch(entry)
+        return self._transaction.objects.watch(entry)
 
     async def _reject_other_changes(self, entry: M, key: str) -> None:
         """Raise `InvalidInputError` if the caller has assigned a time that the database sets."""
@@ -113,10 +114,10 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
         transaction = self._transaction
         parameters["value"], stored = statements.check_value(value)
         parameters["key"] = statements.check_key.one(key)
-        if transaction.edited_entries:
+        if transaction.objects.edited_entries:
             self._note_write((key,), statements.names[1:2])
         rows = await transaction.fetch_all(statement, parameters)
-        return transaction.watch(statements.load.of_values((key, stored, *rows[0]))) if rows else None
+        return transaction.objects.watch(statements.load.of_values((key, stored, *rows[0]))) if rows else None
 
     async def _put_many_by(self, statement: Statement, entries: Mapping[str, object], **parameters: object) -> list[M]:
         arrays, stored = self._arrays(entries)
@@ -133,7 +134,7 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
         if list(keys) != sent:
             stored = list(map(dict(zip(sent, stored, strict=True)).__getitem__, keys))
         loaded = self._statements.load.many_of_values(zip(keys, stored, *generated, strict=True))
-        return [*map(self._transaction.watch, map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))]
+        return [*map(self._transaction.objects.watch, map(dict(zip(keys, loaded, strict=True)).__getitem__, entries))]
 
     def _arrays(self, entries: Mapping[str, object]) -> tuple[dict[str, list[Any]], list[Any]]:
         """Validate entries and sort them by key, so that concurrent upserts of the same keys cannot deadlock.

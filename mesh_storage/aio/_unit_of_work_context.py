@@ -15,6 +15,7 @@ from mesh_storage._util.callers import EDITING, OPEN_UNIT, find_call_site, is_fi
 from mesh_storage._util.clock import now
 from mesh_storage.aio._concurrency.primitives import current_owner
 from mesh_storage.aio._postgres.checkout import NO_CONNECTION
+from mesh_storage.aio._postgres.closing import shorten_cleanup
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.replicas import AsyncReplicaReader
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -89,17 +90,17 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise
         self.transaction = transaction
         if self.retry is not None:
-            transaction.settle_commits(self.retry)
+            transaction.commits.settle_with(self.retry)
         self._uow = AsyncUnitOfWork(transaction, telemetry)
         if self.is_callers and self._options.read_only:
-            transaction.hand_to_caller(is_attempt=False)
+            transaction.objects.hand_to_caller(is_attempt=False)
         elif self.is_callers or self.calls_handler:
-            transaction.hand_to_caller(is_attempt=self.retry is not None or self.calls_handler)
+            transaction.objects.hand_to_caller(is_attempt=self.retry is not None or self.calls_handler)
             outer = OPEN_UNIT.get()
             self.owner = current_owner()
             self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
             OPEN_UNIT.set(self)
-            EDITING.set(transaction)
+            EDITING.set(transaction.objects)
         return self._uow
 
     async def __aexit__(
@@ -110,11 +111,11 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         if self.owner is not None:
             self.owner = None
             OPEN_UNIT.set(self._outer)  # `reset` would fail when FastAPI ends a dependency in another context.
-            EDITING.set(self._outer and self._outer.transaction)
+            EDITING.set(self._outer and self._outer.transaction.objects)
         try:
             try:
                 if error is None and self._commits:
-                    transaction.expect_last_commit()
+                    transaction.commits.expect_last()
                     await self._uow.commit()
                 elif (
                     error is not None or transaction.session is not None or transaction.checkout.connection.has_written
@@ -185,7 +186,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             raise await transaction.note_failure(error) from error
         # The block was interrupted by task cancellation or KeyboardInterrupt.
         elif error is not None and not isinstance(error, Exception):
-            await transaction.after_interrupt()
+            await shorten_cleanup(transaction)
 
 
 class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):

@@ -44,8 +44,8 @@ def note_assignment(state: InstanceState[Any], *_: object) -> None:
     if (editing := EDITING.get()) is not None and state.key is not None and state.session_id is None:
         editing.scopes.note_edit(state)
     entry = state.obj()
-    if (reader := getattr(entry, READER, None)) is not None and (transaction := reader()) is not None:
-        transaction.note_entry_edit(entry)
+    if (reader := getattr(entry, READER, None)) is not None and (objects := reader()) is not None:
+        objects.note_entry_edit(entry)
 
 
 class EditedEntries(dict[int, Any]):

@@ -22,6 +22,7 @@ from mesh_storage._util.arguments import MAX_POLL_S, Duration, check_seconds
 from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import Process, keep_for_parent
 from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask
+from mesh_storage.aio._postgres.commit import commit
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio.repositories.changes import fit_to_role
@@ -178,7 +179,7 @@ class AsyncReader:
         if not may_share:
             async with await self._pool.acquire(READ_ONLY) as transaction:
                 entities = await load(transaction, read)
-                await transaction.commit()
+                await commit(transaction)
         return await self._load(read, encoding, load) if entities is None else entities
 
     async def close(self) -> None:

@@ -29,7 +29,9 @@ from mesh_storage._util.clock import now
 from mesh_storage._util.fork_safety import keep_for_parent, renew_after_fork
 from mesh_storage.aio._citus.shards import load_shard_map
 from mesh_storage.aio._concurrency.primitives import join_all, join_owned, start, wait_at_most
+from mesh_storage.aio._postgres.commit import commit
 from mesh_storage.aio._postgres.connection_limit import AsyncFairSemaphore
+from mesh_storage.aio._postgres.pipelines import fetch_together
 from mesh_storage.aio._postgres.pool import AsyncPool
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, StorageTimeoutError, UnavailableError
@@ -183,7 +185,7 @@ class AsyncWorkerPools:
             async with await self._coordinator.acquire(TransactionOptions(autocommit=True)) as transaction:
                 started = now()
                 ((drawn,),) = await transaction.fetch_all(DELIVERY_NUMBERS, {"count": reserve.choose_size(count)})
-                await transaction.commit()
+                await commit(transaction)
             reserve.refill(drawn[count:], started)
             return [*drawn[:count]]
 
@@ -290,14 +292,14 @@ class AsyncShardBatch:
         for shard, part in self._parts.items():
             own = [numbers[position] for position in self._positions[shard] if numbers]
             steps.append((convert(part.statement, shard), {**part.parameters, "numbers": own}))
-        _, *results = await transaction.fetch_together(steps)
+        _, *results = await fetch_together(transaction, steps)
         follow_ups: list[Step] = []
         for (shard, part), rows in zip(self._parts.items(), results, strict=True):
             for position, row in zip(self._positions[shard], part.split(rows), strict=True):
                 found[position] = row
             follow_ups += [(convert(statement, shard), parameters) for statement, parameters in part.follow_up(rows)]
         # The only follow-up that returns rows is `enqueue.OVERTAKEN`.
-        if follow_ups and any(await transaction.fetch_together(follow_ups)):
+        if follow_ups and any(await fetch_together(transaction, follow_ups)):
             raise _OvertakenError
         return found
 

@@ -143,7 +143,7 @@ class AsyncTaskLoop:
         timer = AsyncPeriodicTask(WeakMethod(self._log_slow_run), self._slow_s)
         try:
             async with context as uow:
-                context.transaction.restrict_commits("not by the session")
+                context.transaction.commits.restrict("not by the session")
                 check_done("work", await call_handler(call_work, self._work, uow))
                 following = schedule.note_success(self._interval, started, await _read_clock(context.transaction))
                 await uow.state.put(self._key, following.encode())

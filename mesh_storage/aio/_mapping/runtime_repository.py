@@ -86,16 +86,17 @@ class AsyncRepository[M: Base]:
 
     async def _fetch_one(self, statement: Statement, **parameters: object) -> M | None:
         row = await self._transaction.fetch_one(statement, parameters)
-        return None if row is None else self._transaction.watch(self._statements.load.one(row))
+        return None if row is None else self._transaction.objects.watch(self._statements.load.one(row))
 
     def _note_write(self, keys: Iterable[object], names: Collection[str] | None = None) -> None:
         """Accept the edits of these attributes, by default all, because the caller has decided their values."""
-        if edited := self._transaction.edited_entries:
+        if edited := self._transaction.objects.edited_entries:
             written = edited.forget_written(self._statements.model, keys, names)
-            self._transaction.scopes.on_savepoint_rollback(partial(edited.update, written))
+            self._transaction.objects.scopes.on_savepoint_rollback(partial(edited.update, written))
 
     def _load_many(self, rows: list[Row]) -> Iterable[M]:
-        return self._statements.load.many(rows, ref(self._transaction) if self._transaction.is_callers else None)
+        objects = self._transaction.objects
+        return self._statements.load.many(rows, ref(objects) if objects.is_callers else None)
 
     async def _fetch_value(self, statement: Statement, **parameters: object) -> Any:
         row = await self._transaction.fetch_one(statement, parameters)
@@ -126,7 +127,7 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         """Return the entry with this key, or None."""
         aggregate = self._statements
         row = await self._transaction.fetch_one(aggregate.select, {"key": aggregate.check_key.one(key)})
-        return None if row is None else self._transaction.watch(aggregate.load.one(row))
+        return None if row is None else self._transaction.objects.watch(aggregate.load.one(row))
 
     @reads
     async def get(self, key: str) -> M:
@@ -139,7 +140,7 @@ class AsyncKeyedRepository[M: Base](AsyncRepository[M]):
         rows = await self._transaction.fetch_all(aggregate.select, {"key": aggregate.check_key.one(key)})
         if not rows:
             raise NotFoundError(aggregate.name, key)
-        return self._transaction.watch(aggregate.load.one(rows[0]))
+        return self._transaction.objects.watch(aggregate.load.one(rows[0]))
 
     @reads
     async def get_many(self, keys: Iterable[str]) -> dict[str, M]:

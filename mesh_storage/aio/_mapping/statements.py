@@ -314,7 +314,7 @@ class AsyncEntryReader[M](AsyncPrecompiledReader[M]):
     is_detached = False
 
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
-        return [*map(self._transaction.watch, await super()._load_objects(rows, load, for_update))]
+        return [*map(self._transaction.objects.watch, await super()._load_objects(rows, load, for_update))]
 
 
 @cache

@@ -4,6 +4,7 @@ The connection's status is the only record of whether BEGIN has been sent. BEGIN
 and again with the first statement after a commit.
 """
 
+import logging
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,7 +17,9 @@ import sqlalchemy
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTracker
 from mesh_storage._citus.shard_map import ShardMap
 from mesh_storage._citus.worker_calls import NumberReserve
+from mesh_storage._mapping.session.interface import TransactionSession
 from mesh_storage._mapping.session.session_class import SessionFactory
+from mesh_storage._postgres.channels import NO_CHANNELS
 from mesh_storage._postgres.connect.engine_options import OfflineEngine
 from mesh_storage._postgres.connect.target import Server
 from mesh_storage._postgres.error_translation import IN_FAILED_TRANSACTION, NOT_SUPPORTED, translate
@@ -32,6 +35,8 @@ from mesh_storage.aio._postgres.connection import AsyncServerConnection
 from mesh_storage.aio._postgres.deadline_connection import IDLE, LOST
 from mesh_storage.errors import InvalidInputError, MeshStorageError, StorageTimeoutError, UnavailableError
 from mesh_storage.settings import Settings
+
+logger = logging.getLogger("mesh_storage")
 
 # The statements that begin a transaction with a timeout, or behind a pooler such as PgBouncer in transaction mode.
 # SET takes no snapshot, so the first query after these statements determines what the transaction sees.
@@ -158,6 +163,8 @@ class AsyncCheckout[TransactionT]:
 
     is_lost: bool = False
     """Whether the connection was lost. If so, the pool's older connections may have been lost too."""
+    is_lost_after_commit: bool = False
+    """Whether the connection was lost when all of its work was stored, so that the end of the block need not fail."""
     lent_at: float = 0.0
     """The time at which the connection was acquired. It is set only when telemetry is enabled."""
 
@@ -175,6 +182,10 @@ class AsyncCheckout[TransactionT]:
             or (options.isolation is not None and options.has_snapshot)
         )
         self.begin_mode: BeginMode = PIPELINED if needs_begin else AUTOCOMMIT
+
+    @property
+    def needs_begin(self) -> bool:
+        return self.begin_mode is not AUTOCOMMIT
 
     def receive(self, connection: AsyncServerConnection) -> None:
         """Take the connection for which a lazy transaction has waited."""
@@ -196,6 +207,10 @@ class AsyncCheckout[TransactionT]:
         """Close the connection, and make the pool discard its older ones too."""
         self.is_lost = True
         await self.connection.discard()
+
+    def record_commit(self) -> None:
+        """Record whether the connection has survived the steps that follow a successful commit."""
+        self.is_lost_after_commit = self.connection.closed
 
     def require_begin(self, mode: BeginMode = PIPELINED) -> None:
         self.begin_mode = max(self.begin_mode, mode)
@@ -305,6 +320,24 @@ class AsyncCheckout[TransactionT]:
             await call_sqlalchemy(connection.sqlalchemy.rollback)
         if connection.pgconn.transaction_status not in (IDLE, LOST):
             await connection.rollback()
+
+    async def discard_work(self, session: TransactionSession | None) -> None:
+        """Roll back the session and the server's transaction, or else close the connection."""
+        connection = self.connection
+        connection.forget_writes()
+        connection.channels = NO_CHANNELS
+        with connection.grace():
+            try:
+                if session is not None:
+                    await call_sqlalchemy(session.follow_rollback)
+                await self.roll_back()
+            except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
+                # The server rolls back the transaction of a lost connection, so only the client side needs closing.
+                logger.debug("rollback failed", exc_info=error)
+                await connection.discard()
+            except BaseException:  # A listener has prevented the ROLLBACK, and the work must not stay committable.
+                await connection.discard()
+                raise
 
     def classify(self, error: Exception, statement: object) -> tuple[MeshStorageError, bool]:
         """Translate the error of a statement, and also return whether it has lost the connection."""

@@ -28,6 +28,7 @@ from mesh_storage._postgres.transaction.retry import LogThrottle
 from mesh_storage._postgres.transaction.states import CommitToken
 from mesh_storage._util.clock import now
 from mesh_storage.aio._postgres.pool import AsyncPool
+from mesh_storage.aio._postgres.server_state import fetch_outside, query_server_state
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ClosedError, ConfigurationError, MeshStorageError, UnavailableError
 from mesh_storage.settings import Settings
@@ -69,10 +70,10 @@ class AsyncReplica:
         """
         known = transaction.connection.state
         if known is None or known.position.timeline < needed or now() - known.at >= FRESH_S:
-            state = await transaction.server_state(until)
+            state = await query_server_state(transaction, until)
             state = state if known is None else state.on_timeline(known.position.timeline)
         else:
-            state = after_replay(known, await transaction.fetch_outside(REPLAYED, until))
+            state = after_replay(known, await fetch_outside(transaction, REPLAYED, until))
         transaction.connection.state = state
         return state
 
@@ -155,7 +156,7 @@ class AsyncReplicas:
         options = TransactionOptions(timeout=max(0.001, until - now()), overflow=True)
         with suppress(MeshStorageError):
             async with await self.primary.acquire(options) as transaction:
-                flushed = (await transaction.server_state()).flushed
+                flushed = (await query_server_state(transaction)).flushed
                 if flushed is not None and flushed < position.lsn:
                     await transaction.perform(transaction.connection.send_commit, write)
 
@@ -359,7 +360,7 @@ class AsyncReplicaReader:
         is_usable = False
         try:
             if connection.state is None or now() - connection.state.at > FRESH_S or not wanted.is_met(connection.state):
-                connection.state = await transaction.server_state()
+                connection.state = await query_server_state(transaction)
             is_usable = wanted.can_serve(connection.state)
             if not is_usable:
                 await transaction.checkout.discard_as_lost()
@@ -376,7 +377,7 @@ class AsyncReplicaReader:
 
 async def _state_of(pool: AsyncPool, timeout: float | None) -> ServerState:
     async with await pool.acquire(TransactionOptions(read_only=True, timeout=timeout, overflow=True)) as transaction:
-        return await transaction.server_state()
+        return await query_server_state(transaction)
 
 
 def _share(end: float, number: int) -> float:

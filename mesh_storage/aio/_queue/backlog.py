@@ -101,7 +101,7 @@ class AsyncDeliveryBacklog(AsyncKeyedRepository[Message]):
         If `ids` is given, only the deliveries of those messages are requeued.
         """
         parameters: dict[str, object] = {"receiver": check_receiver("receiver", receiver)}
-        self._transaction.wake_receivers([receiver])
+        self._transaction.notifications.wake_receivers([receiver])
         if ids is None:
             return int(await self._fetch_value(backlog_sql.REDRIVE_ALL, **parameters))
         parameters["id"] = self._statements.check_key.column(validation.many("ids", ids))

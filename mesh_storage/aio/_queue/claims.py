@@ -89,8 +89,8 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
                 field="wait",
             )
         claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, _EACH_CLAIM)
-        for claim in claimed if self._transaction.is_callers else ():
-            self._transaction.watch(claim.delivery.message)
+        for claim in claimed if self._transaction.objects.is_callers else ():
+            self._transaction.objects.watch(claim.delivery.message)
         return [claim.delivery for claim in claimed]
 
     def subscribe(
@@ -147,15 +147,16 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
         transaction = self._transaction
         monitor = transaction.pool.workers
         # An error would abort the caller's transaction, whereas a direct call is simply retried.
-        workers = groups.keys() - await monitor.find_failed(groups, fresh=transaction.needs_begin)
+        workers = groups.keys() - await monitor.find_failed(groups, fresh=transaction.checkout.needs_begin)
         receivers = [name for worker in workers for name in groups[worker]]
         claimed: list[Claimed] = []
         try:
             async with AsyncWatchdog(monitor, groups, workers, lambda: transaction):
                 await self._claim_one_by_one(claimed, receivers, limit, parameters)
         except UnavailableError:
-            if not (claimed and transaction.recover_if_committed()):  # The caller must receive the committed leases.
+            if not claimed or transaction.checkout.needs_begin or not transaction.is_reusable():
                 raise
+            transaction.clear_failure()  # Each claim has committed by itself, so the caller must receive those leases.
         return sorted(claimed, key=attrgetter("due_at"))
 
     async def _claim_one_by_one(

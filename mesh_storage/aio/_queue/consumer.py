@@ -260,8 +260,8 @@ class AsyncConsumer:
                     started = True
                     is_next_counted = await self._call_and_ack(uow, context.transaction, call, following)
             except Exception as error:
-                if started and context.transaction.refused_commit is not None:  # Every delivery would fail like this.
-                    self._refusal = context.transaction.refused_commit
+                if started and context.transaction.commits.refusal is not None:  # Every delivery would fail like this.
+                    self._refusal = context.transaction.commits.refusal
                     self._end()
                     await self._on_each_worker(_CLAIMING, call.deliveries, AsyncConsumerQueue.release_unstarted)
                     return []
@@ -280,7 +280,7 @@ class AsyncConsumer:
                     if await self._may_repeat(conflicts, error):
                         restore_messages(call.deliveries)
                         call.retried = call.retried or RetriedValues()
-                        call.retried.note_failure(context.transaction.restored if started else ())
+                        call.retried.note_failure(context.transaction.objects.restored if started else ())
                         continue
                 await self._fail(first, error, lost=lost)
                 return []
@@ -307,12 +307,12 @@ class AsyncConsumer:
         CURRENT_CALL[transaction] = call
         # The handler gets a copy of the list, which it may sort or empty.
         argument = [*call.deliveries] if self._options.handles_batches else call.deliveries[0]
-        transaction.restrict_commits("never")
+        transaction.commits.restrict("never")
         check_done("handle", await call_handler(self._handle, uow, argument))
-        if transaction.refused_commit is not None:
-            raise transaction.refused_commit
+        if transaction.commits.refusal is not None:
+            raise transaction.commits.refusal
         if call.retried is not None:
-            call.retried.check(transaction.scopes.changed_in_place)
+            call.retried.check(transaction.objects.scopes.changed_in_place)
         del CURRENT_CALL[transaction]
         if transaction.options.has_snapshot:
             following = None  # Its lease may have been extended since the snapshot.
@@ -320,7 +320,8 @@ class AsyncConsumer:
                 transaction.checkout.omit_snapshot()
         unsettled = [*call.unsettled.values()]
         if len(unsettled) == 1:  # Several acknowledgments need a transaction, which is rolled back if a lease is lost.
-            transaction.autocommit_next_statement()
+            if transaction.is_reusable():  # The handler has sent nothing, so this last statement can commit by itself.
+                transaction.checkout.omit_begin()
             if (
                 following is not None
                 and not following.is_batch

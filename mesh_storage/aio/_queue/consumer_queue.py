@@ -98,12 +98,12 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
     async def requeue_uncounted(self, delivery: Delivery, delay: timedelta) -> None:
         """Requeue a delivery without counting the attempt. Raises the same errors as `nack`."""
         if not delay:
-            self._transaction.wake_receivers([delivery.receiver])
+            self._transaction.notifications.wake_receivers([delivery.receiver])
         await self._settle(settle_sql.put_back, [delivery], delay=delay, attempts=[delivery.attempts - 1])
 
     async def release_unstarted(self, deliveries: Sequence[Delivery]) -> None:
         """Requeue the deliveries whose leases are still held, as if they had never been claimed."""
-        self._transaction.wake_receivers(delivery.receiver for delivery in deliveries)
+        self._transaction.notifications.wake_receivers(delivery.receiver for delivery in deliveries)
         for group in await self._group_for_statement(deliveries):
             attempts = [delivery.attempts - 1 for delivery in group]
             await self._on_leases(settle_sql.put_back, group, delay=timedelta(0), attempts=attempts)
@@ -111,7 +111,7 @@ class AsyncConsumerQueue(AsyncDeliveryClaims):
     async def extend_held(self, deliveries: Sequence[Delivery], lease: timedelta) -> None:
         """Extend the leases that are still held, skipping rows that a handler has locked by settling the delivery."""
         if not lease:
-            self._transaction.wake_receivers(delivery.receiver for delivery in deliveries)
+            self._transaction.notifications.wake_receivers(delivery.receiver for delivery in deliveries)
         for group in await self._group_for_statement(deliveries):
             await self._on_leases(settle_sql.extend_unlocked, group, lease=lease)
 

@@ -19,6 +19,7 @@ from mesh_storage.aio._citus.shards import is_single_server
 from mesh_storage.aio._concurrency.primitives import start, wait_at_most
 from mesh_storage.aio._direct.call import AsyncCall, Target, copy_error
 from mesh_storage.aio._direct.executor import AsyncCallExecutor, AsyncSharedState
+from mesh_storage.aio._postgres.commit import commit
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._queue.consumer_queue import AsyncConsumerQueue
 from mesh_storage.aio._queue.delivery_poller import AsyncWaitingClaim
@@ -150,7 +151,7 @@ async def _put_back(shared: AsyncSharedState, deliveries: list[Delivery], *, loc
             if lock_timeout_ms:
                 transaction.limit_lock_waits(lock_timeout_ms)
             await AsyncConsumerQueue(transaction).release_unstarted(deliveries)
-            await transaction.commit()
+            await commit(transaction)
     except MeshStorageError as error:  # The leases expire in the normal way.
         logger.debug("could not release the deliveries of a cancelled claim", exc_info=error)
         return False

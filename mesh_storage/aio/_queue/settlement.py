@@ -97,7 +97,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
                 await self._settle(settle_sql.retry, group, share=[with_jitter(1.0) for _ in group])
             else:
                 if not fixed:
-                    self._transaction.wake_receivers(delivery.receiver for delivery in group)
+                    self._transaction.notifications.wake_receivers(delivery.receiver for delivery in group)
                 await self._settle(settle_sql.nack, group, delay=fixed)
 
     @autocommits_if(settles_one)
@@ -271,7 +271,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
             parameters = {"receiver": receivers if many_receivers else receivers[0], "key": keys, "seq": numbers}
             emptied = await self._transaction.execute(settle_sql.advance(many_receivers=many_receivers), parameters)
             if emptied < len(group):
-                self._transaction.wake_receivers(receivers)
+                self._transaction.notifications.wake_receivers(receivers)
 
     async def _on_leases(self, build: ByReceivers, group: list[Delivery], **parameters: object) -> list[Row]:
         """Run the single-receiver or the multi-receiver variant of a statement on the leased deliveries in `group`."""
@@ -299,7 +299,7 @@ class AsyncDeliverySettlement(AsyncKeyedRepository[Message]):
         if (call := CURRENT_CALL.get(self._transaction)) is not None:
             unsettled = call.unsettled
             settled = {lease: unsettled.pop(lease) for lease in map(identify_lease, group) if lease in unsettled}
-            self._transaction.scopes.on_rollback(partial(unsettled.update, settled))
+            self._transaction.objects.scopes.on_rollback(partial(unsettled.update, settled))
 
     def _check_held(self, held: list[Row], group: list[Delivery]) -> None:
         """Raise `ConflictError` unless `held` has a row (receiver, message id, ...) for each delivery in `group`."""

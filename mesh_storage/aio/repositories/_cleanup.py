@@ -95,7 +95,7 @@ class AsyncMaintenance(AsyncDeliveryClaims):
         await self._transaction.connect()
         progress = purge_progress(self._transaction.connection)
         # Reset the purge progress on rollback, because a rollback restores the deleted messages.
-        self._transaction.scopes.on_rollback(progress.forget)
+        self._transaction.objects.scopes.on_rollback(progress.forget)
         start = after = progress.last
         number = 0
         while True:

@@ -91,7 +91,10 @@ class AsyncChangeReader:
         (row,) = await transaction.fetch_all(await fit_to_role(transaction, CURSOR))
         now = cursor_of(row, since)
         statement = await fit_to_role(transaction, query.select_streamed(is_first=since is None))
-        await transaction.stream(statement, self._parameters(since, None), take, PART_SIZE)
+        await transaction.perform(transaction.begin)
+        await transaction.perform(
+            transaction.connection.stream, statement, self._parameters(since, None), take, PART_SIZE
+        )
         return query, now
 
     def forget(self) -> bool:

@@ -1,0 +1,60 @@
+"""End a transaction when its block ends, before the pool takes its connection back."""
+
+from __future__ import annotations
+
+from mesh_storage._postgres.transaction.commits import FINISHED
+from mesh_storage._postgres.transaction.states import OPEN
+from mesh_storage._util.clock import now
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy, join_owned
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+
+
+def release_if_clean(transaction: AsyncTransaction) -> None:
+    """Give up the connection if it needs no cleanup. Otherwise, the state stays `OPEN` until `close`."""
+    objects = transaction.objects
+    if objects.is_attempt and objects.has_scopes and transaction.commits.progress is not FINISHED:
+        return  # The work may have edited objects from outside, which `close` restores.
+    if transaction.is_reusable() and not transaction.checkout.connection.events.needs_checkin:
+        transaction.mark_released()
+
+
+async def shorten_cleanup(transaction: AsyncTransaction) -> None:
+    """Limit cleanup to the grace period. If a statement was cancelled, disconnect so that the server rolls back."""
+    if transaction.is_waiting:
+        return
+    connection = transaction.connection
+    connection.deadline = min(now(), connection.deadline or now())
+    if connection.cancelled and not transaction.busy.locked():
+        await connection.discard()
+
+
+async def abandon(transaction: AsyncTransaction) -> None:
+    """Close a lazy transaction that never acquired a connection."""
+    transaction.mark_released()
+    if transaction.session is not None:
+        await call_sqlalchemy(transaction.session.end)
+    transaction.objects.undo(is_last=True)
+
+
+async def close(transaction: AsyncTransaction) -> bool:
+    """Roll back uncommitted work, reset the session state, and return whether the connection can be reused."""
+    await join_owned(transaction)  # A savepoint rollback may still be running if its task was cancelled twice.
+    connection = transaction.connection
+    session = transaction.session
+    is_exclusive = not transaction.busy.locked()  # By mistake, another thread or task may still use the connection.
+    with connection.grace():
+        try:
+            if is_exclusive and transaction.commits.progress is not FINISHED:
+                if session is not None:
+                    await call_sqlalchemy(session.detach)
+                await transaction.undo_work(is_last=True)
+        finally:
+            if transaction.state is OPEN:
+                transaction.mark_released()
+            if session is not None:
+                await call_sqlalchemy(session.end)
+        if is_exclusive and transaction.is_idle():
+            await connection.unshare(is_changed=transaction.needs_reset())
+        if is_exclusive and transaction.is_idle() and connection.events.needs_checkin:
+            await call_sqlalchemy(connection.events.check_in, True)
+    return is_exclusive and transaction.is_idle()

@@ -1,0 +1,317 @@
+"""Commit a transaction, and find out whether the work is stored if that fails.
+
+`mesh_storage/_postgres/transaction/states.py` states the rules of a commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import NoReturn
+
+from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._postgres.channels import NO_CHANNELS, Channels, build_notification
+from mesh_storage._postgres.transaction.commits import EMPTY, FINISHED, IN_DOUBT, NOTHING, STORED
+from mesh_storage._postgres.transaction.error_mapping import committed_locally, not_committed, of_commit
+from mesh_storage._postgres.transaction.options import COMMIT, COMMIT_ON_CITUS, NOTICES, Durability, TransactionOptions
+from mesh_storage._postgres.transaction.retry import Retry, is_unavailable_or_timed_out
+from mesh_storage._postgres.transaction.states import OPEN, WITH_EVENTS, CommitToken
+from mesh_storage._util.clock import now
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
+from mesh_storage.aio._postgres.checkout import AsyncCheckout, AsyncLender
+from mesh_storage.aio._postgres.deadline_connection import ABORTED, ACTIVE, IDLE, LOST
+from mesh_storage.aio._postgres.server_state import query_server_state
+from mesh_storage.aio._postgres.transaction import AsyncTransaction, blame_listener
+from mesh_storage.errors import MeshStorageError, StorageTimeoutError, UnavailableError
+
+logger = logging.getLogger("mesh_storage")
+
+
+async def prepare_commit(transaction: AsyncTransaction) -> None:
+    """Raise if the transaction cannot be committed now, and flush the session's pending changes."""
+    transaction.check_open()
+    transaction.savepoints.check_none_open()
+    if not transaction.commits.is_last:
+        transaction.commits.check_allowed(by_session=False)
+    if transaction.objects.edited_entries and not transaction.has_failed():
+        transaction.objects.edited_entries.check()
+    session = transaction.session
+    if session is not None and not transaction.has_failed() and session.needs_preparation():
+        await transaction.in_session(session.prepare_commit)
+
+
+async def commit(transaction: AsyncTransaction) -> None:
+    """Commit all changes since the last commit or rollback.
+
+    Raises:
+        MeshStorageError: A statement failed, so the transaction was rolled back. That failure is the cause.
+        StorageTimeoutError: The commit is on this server only, unconfirmed by the standby. See `.committed`.
+    """
+    is_plain = (
+        transaction.commits.is_last
+        and transaction.session is None
+        and transaction.objects.edited_entries is None
+        and not transaction.savepoints.depth
+    )
+    if not is_plain or transaction.state is not OPEN or transaction.process.is_inherited:
+        await prepare_commit(transaction)
+    if transaction.is_waiting and await _commit_unconnected(transaction):
+        return
+    status = transaction.checkout.connection.pgconn.transaction_status
+    if transaction.failure is not None or status == ABORTED:
+        await _reject(transaction)
+    options = transaction.checkout.options
+    has_autocommitted = is_plain and status == IDLE and options.autocommit
+    if has_autocommitted and not (options.fence or transaction.notifications.changes_versions):
+        await _finish(transaction, is_in_time=True)
+    else:
+        await _finish(transaction, is_in_time=await _commit_on_server(transaction, status))
+
+
+async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
+    """Commit a transaction that has sent nothing, and return True, unless it has to connect for the commit."""
+    options = transaction.options
+    transaction.check_open(is_exclusive=True)
+    if transaction.failure is not None:
+        await _reject(transaction)
+    if options.fence or options.position:
+        await transaction.connect()
+        return False
+    options.after(now() - transaction.block_began_at)  # This raises if the timeout has expired.
+    transaction.objects.settle()
+    if transaction.session is not None:
+        await call_sqlalchemy(transaction.session.follow_commit, transaction.commits.is_last)
+    return True
+
+
+async def _reject(transaction: AsyncTransaction) -> NoReturn:
+    """Roll back a transaction that has failed, and raise."""
+    connection = transaction.connection
+    failure = transaction.failure or connection.aborted_by or MeshStorageError("a statement of the session failed")
+    is_lost = connection.closed
+    await transaction.rollback()
+    if failure.committed != "no":  # An earlier COMMIT failed, and the caller caught its error.
+        raise failure
+    raise not_committed(failure, is_lost=is_lost) from failure
+
+
+async def _commit_on_server(transaction: AsyncTransaction, status: int) -> bool:
+    """Send the COMMIT if one is needed. If it fails, record whether the work may be stored anyway.
+
+    Return False if it has timed out or has no connection, although an earlier commit has stored everything.
+    """
+    commits = transaction.commits
+    checkout = transaction.checkout
+    connection = checkout.connection
+    options = checkout.options
+    # Inside the block, a caller may commit nothing only to check its lease.
+    checks_lease = options.fence is not None and not commits.is_last
+    if checkout.is_lost_after_commit and not checks_lease:
+        return False
+    if has_written := connection.has_written:
+        await _check_writes_are_whole(transaction)
+        connection.forget_writes()
+    # The application's own SELECT may have called a function that writes.
+    may_have_written = has_written or (connection.is_shared and status != IDLE)
+    token = None if commits.retry is None else _create_token(transaction, commits.retry)
+    try:
+        # In autocommit mode the work is already committed, so an expired deadline is not an error.
+        is_overdue = connection.deadline is not None and not options.autocommit and connection.is_overdue
+        if status != IDLE or connection.is_shared or options.fence or is_overdue:
+            await transaction.perform(_send_commit, transaction, token, has_written)
+    except BaseException as error:
+        is_empty = status == IDLE and not has_written and not checks_lease
+        has_committed = commits.progress not in (NOTHING, IN_DOUBT)
+        if is_empty and has_committed and isinstance(error, (StorageTimeoutError, UnavailableError)):
+            transaction.clear_failure()  # The error would say "no", and the caller would repeat the stored work.
+            return False
+        _record_outcome(transaction, error, had_begun=status != IDLE)
+        if token is None or not isinstance(error, MeshStorageError) or not await _settle(transaction, token):
+            raise
+    finally:
+        if may_have_written and not commits.is_last and not options.read_only:
+            _record_part(transaction)
+        if transaction.notifications.changes_versions:  # Even after an error, the commit may have succeeded.
+            transaction.notifications.invalidate_caches()
+    return True
+
+
+async def _check_writes_are_whole(transaction: AsyncTransaction) -> None:
+    if transaction.connection.has_lost_writes:
+        await transaction.rollback()
+        raise MeshStorageError(
+            "closing the session inside a savepoint, or the rollback of another Session, has discarded some of "
+            "the writes, so nothing was committed; close the session after the block, and give another Session "
+            "join_transaction_mode='create_savepoint'"
+        )
+
+
+def _create_token(transaction: AsyncTransaction, retry: Retry) -> CommitToken | None:
+    pool = transaction.pool
+    # On Citus, the token would turn the commit on a single worker into a two-phase commit (docs/citus.md).
+    if transaction.options.read_only or pool.is_distributed:
+        return None
+    return CommitToken(pool.server.namespace, pool.server.clock_offset, retry.estimate_remaining())
+
+
+async def _send_commit(transaction: AsyncTransaction, token: CommitToken | None, has_written: bool) -> None:  # noqa: FBT001 - for `perform`
+    checkout = transaction.checkout
+    connection = checkout.connection
+    sql = _choose_commit_sql(checkout)
+    begin: tuple[bytes, ...] = ()
+    if (fence := checkout.options.fence) is not None:  # The lease is checked even if no statement has run.
+        begin = await transaction.begin_commands()
+        sql = fence.check + b"; " + sql
+    elif connection.pgconn.transaction_status == IDLE:
+        return
+    if token is not None:
+        sql = token.add_to(sql, has_written=has_written)
+    if begin:
+        sql = b"; ".join((*begin, sql))
+    if transaction.notifications.channels or connection.channels:
+        sql += _build_notification(transaction)
+    wrapper = connection.events.sqlalchemy
+    emits_events = checkout.begin_mode >= WITH_EVENTS or (connection.is_shared and events_of(wrapper).commit)
+    if emits_events and wrapper.in_transaction():
+        await checkout.commit_with_events(sql)
+        return
+    # Citus may pass a string of commands on to its workers.
+    if transaction.commits.is_last and transaction.needs_reset() and not checkout.pool.is_distributed:
+        await connection.commit_and_reset(sql)
+    else:
+        await connection.send_commit(sql)
+    if wrapper.in_transaction() and not connection.closed:
+        await call_sqlalchemy(wrapper.commit)  # This only updates SQLAlchemy's transaction state.
+
+
+def _choose_commit_sql(checkout: AsyncCheckout[AsyncTransaction]) -> bytes:
+    if checkout.pool.is_distributed and not checkout.options.read_only:
+        return COMMIT_ON_CITUS
+    if checkout.connection.is_shared:
+        return NOTICES + b"; " + COMMIT[checkout.options.durability]
+    return COMMIT[checkout.options.durability]
+
+
+def _build_notification(transaction: AsyncTransaction) -> bytes:
+    """Return the SQL to append to the COMMIT. With `position`, the notification follows that query instead."""
+    notifications = transaction.notifications
+    connection = transaction.checkout.connection
+    options = transaction.checkout.options
+    notifications.add_channels(connection.channels)
+    connection.channels = NO_CHANNELS
+    if not notifications.channels or options.position:
+        return b""
+    return b"; " + build_notification(notifications.channels, options.durability)
+
+
+def _record_outcome(transaction: AsyncTransaction, error: BaseException, *, had_begun: bool) -> None:
+    """Record the outcome of a failed COMMIT, and raise a more specific error if `error` does not describe it."""
+    if transaction.failure is None:  # The COMMIT was never sent.
+        return
+    connection = transaction.connection
+    was_sent = had_begun and connection.pgconn.transaction_status in (IDLE, ACTIVE)
+    failure = of_commit(error, unreplicated=connection.unreplicated, is_lost=connection.closed, was_sent=was_sent)
+    transaction.fail(failure)
+    if transaction.options.read_only:
+        failure.committed = "no"
+    if failure is not error and isinstance(error, MeshStorageError):
+        raise failure from error
+
+
+def _record_part(transaction: AsyncTransaction) -> None:
+    """Record a commit inside the block that may have stored rows, which a retry of the block would store again."""
+    if transaction.failure is None:
+        transaction.commits.advance(STORED)
+    elif transaction.failure.committed != "no":
+        transaction.commits.advance(IN_DOUBT)
+
+
+async def _settle(transaction: AsyncTransaction, token: CommitToken) -> bool:
+    """Replace an unknown outcome with the server's answer, and return whether the commit has succeeded."""
+    failure = transaction.failure
+    retry = transaction.commits.retry
+    if failure is None or failure.committed != "unknown" or retry is None:
+        return False
+    await transaction.checkout.discard_as_lost()
+    transaction.pool.note_loss()
+    try:
+        is_stored = await _ask_about(token, transaction.pool, retry, transaction.options.durability)
+    except MeshStorageError as error:
+        failure.add_note(f"Check whether the commit has succeeded, because the server could not tell: {error}")
+        return False
+    if is_stored:
+        transaction.clear_failure()
+    else:
+        failure.committed = "no"
+    return is_stored
+
+
+async def _ask_about(
+    token: CommitToken, pool: AsyncLender[AsyncTransaction], retry: Retry, durability: Durability
+) -> bool:
+    """Return whether the token's commit has succeeded. Raise if the server cannot tell before the attempts end."""
+    while True:
+        # The lost transaction still occupies its place in the pool.
+        options = TransactionOptions(durability=durability, timeout=retry.timeout(), autocommit=True, overflow=True)
+        try:
+            async with await pool.acquire(options) as transaction:
+                (answer,) = await transaction.fetch_all(token.build_question())
+                await commit(transaction)
+        except MeshStorageError as error:
+            may_retry = is_unavailable_or_timed_out(error) and not token.has_expired()
+            if (pause := retry.pause(error, may_retry=may_retry)) is None:
+                raise
+            await asyncio.sleep(pause)
+        else:
+            return token.read_answer(answer)
+
+
+async def _finish(transaction: AsyncTransaction, *, is_in_time: bool) -> None:
+    """Update the caller's objects and the session after a commit."""
+    commits = transaction.commits
+    checkout = transaction.checkout
+    connection = checkout.connection
+    if not commits.is_last:
+        commits.advance(EMPTY)
+        checkout.record_commit()
+        transaction.notifications.forget_writes(has_session=transaction.session is not None)
+    channels = transaction.notifications.take_channels()
+    transaction.objects.settle()
+    if transaction.session is not None:
+        try:
+            await call_sqlalchemy(transaction.session.follow_commit, commits.is_last)
+        except MeshStorageError as error:
+            blame_listener(transaction, error, error)
+            raise
+    if checkout.options.position and is_in_time:  # Otherwise, the earlier commit's position stays.
+        await _query_position(transaction, channels)
+    if commits.is_last and (connection.pgconn.transaction_status == IDLE or connection.closed):
+        commits.advance(FINISHED)
+    if connection.unreplicated:  # The standby has not confirmed this commit, or an earlier autocommit statement.
+        connection.unreplicated = False
+        raise committed_locally(None)
+
+
+async def _query_position(transaction: AsyncTransaction, channels: Channels) -> None:
+    """Query the position, and then notify. Otherwise, the position would include WAL that no replica has yet."""
+    connection = transaction.connection
+    durability = transaction.options.durability
+    transaction.commits.record_position(None)
+    connection.notification = build_notification(channels, durability) if channels else b""
+    try:
+        state = await query_server_state(transaction)
+    except MeshStorageError as error:  # The commit itself succeeded, so this error is only logged.
+        logger.warning(
+            "could not query the WAL position of the commit",
+            extra={"event": "position", "error": type(error).__name__, "sqlstate": error.sqlstate},
+        )
+        if connection.pgconn.transaction_status in (IDLE, LOST):
+            transaction.clear_failure()  # The end of the block would report that the stored work was rolled back.
+            transaction.checkout.record_commit()
+    else:
+        # With strict durability, the commit normally waits for the WAL flush. That is not certain if a session was
+        # used, because the session may have changed `synchronous_commit` with SET LOCAL.
+        waited = durability == "strict" and transaction.session is None
+        transaction.commits.record_position(str(state.committed if waited else state.position))
+    finally:
+        connection.notification = b""
