@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cache, cached_property
@@ -13,17 +14,14 @@ from uuid import UUID
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Column, ColumnClause, TextClause, event
-from sqlalchemy.orm import InstanceState, LoaderCallableStatus, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
-from sqlalchemy.orm.attributes import instance_state, set_committed_value
+from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
+from sqlalchemy.orm.attributes import flag_modified, instance_state
 from sqlalchemy.sql import visitors
 
 from mesh_storage._adapters.sqlalchemy import expunge_alone, options_of, originals_of, populates_existing
 from mesh_storage._mapping.column_codecs import stored_type
-from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.mutation_tracking import differs, fingerprint, is_mutable_type, record_fingerprints
-from mesh_storage._mapping.related_objects import list_loadable, list_related
 from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
-from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 from mesh_storage.models.inspection import is_labels
@@ -59,6 +57,8 @@ class SessionTracker:
         place.
         """
         self._sweep_threshold = _MIN_SWEEP_THRESHOLD
+        self._compares_all = True
+        self._next_query: ORMExecuteState | None = None
         self._volatile_columns: set[str] = set()
         """The names of the columns that may change when an in-place JSON change is flushed."""
 
@@ -126,6 +126,33 @@ class SessionTracker:
         """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
         is_needed = self.has_documents and self._silent
         return [*self.changed_in_place(self.concerned(statement, parameters))] if is_needed else []
+
+    def expect_query(self, query: ORMExecuteState) -> None:
+        """Record the ORM statement that is about to be executed, and will trigger the next autoflush."""
+        self._next_query = query
+
+    def wrap_autoflush(self) -> AbstractContextManager[None]:
+        """Check JSON values for in-place changes only if the next query may depend on them."""
+        query, self._next_query = self._next_query, None
+        if not self.has_documents:
+            return nullcontext()
+        return self.flushing_only(self.changed_ahead_of_query(query) if query and self._session.autoflush else ())
+
+    @contextmanager
+    def flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
+        """During this block, flush only the given in-place JSON changes instead of checking every object."""
+        flag_all(changed_json)
+        compared_all, self._compares_all = self._compares_all, False
+        try:
+            yield
+        finally:
+            self._compares_all = compared_all
+
+    def flag_ahead_of_flush(self) -> None:
+        """Flag the in-place changes. A flush marks the values of dirty objects as saved, so those always count."""
+        flag_all(self.changed_in_place(self._session.dirty))
+        if self._compares_all:
+            flag_all(self.changed_in_place())
 
     def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
         """Return the in-place JSON changes that a session query may depend on.
@@ -258,78 +285,6 @@ def _identities(parameters: Parameters) -> Sequence[Identity] | None:
     return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]
 
 
-class StoredValues:
-    """The values that objects had before a transaction changed them. They stay readable after its rollback."""
-
-    def __init__(self) -> None:
-        self._confirmed = WeakKeyDictionary[_State, object]()
-        """The version counters that cannot come from an uncommitted write."""
-        self._before_write = WeakKeyDictionary[_State, dict[str, Any]]()
-        self._before_rollback = WeakKeyDictionary[_State, dict[str, Any]]()
-        self._has_flushed = False
-
-    def note_written(self, entities: Iterable[Any]) -> None:
-        """Remember the stored values of objects that are about to be written or refreshed."""
-        self._has_flushed = True
-        for state in map(instance_state, entities):
-            values = {**state.dict, **originals_of(state)}
-            stored = {name: values[name] for name in values.keys() & state.mapper.column_attrs.keys()}
-            self._before_write[state] = stored | self._before_write.get(state, {})
-
-    def is_written(self, entity: Any) -> bool:
-        return instance_state(entity) in self._before_write
-
-    def save(self, entities: Collection[Any], *, is_final: bool = True) -> None:
-        """Keep the values that objects had when they were read, before a rollback expires them.
-
-        After a flush, the former contents of a relationship are no longer known, so it stays unloaded.
-        """
-        self.void_unconfirmed_versions(entities if is_final else ())
-        for state in map(instance_state, entities):
-            attributes = state.dict
-            values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
-            for link in () if self._has_flushed else list_loadable(state.mapper):
-                if link.key in attributes:
-                    values[link.key] = list_related(attributes, link) if link.uselist else attributes[link.key]
-            values |= {name: value for name, value in originals_of(state).items() if name in values}
-            values |= self._before_write.pop(state, {})
-            known = {name: value for name, value in values.items() if not isinstance(value, LoaderCallableStatus)}
-            self._before_rollback.setdefault(state, {}).update(known)
-
-    def restore(self) -> None:
-        """Make the objects that a rollback has expired readable again. Call this after detaching them."""
-        saved = [(state.obj(), state, values) for state, values in [*self._before_rollback.items()]]
-        for is_relationship in (False, True):  # A dict or a set reads the columns of its members.
-            for entity, state, values in saved:
-                if entity is not None and state.detached:
-                    for name in values.keys() - state.dict.keys():
-                        if (name in state.mapper.relationships) is is_relationship:
-                            set_committed_value(entity, name, values[name])
-        self._before_rollback.clear()
-
-    def note_version(self, state: _State, *, is_committed: bool) -> None:
-        if (name := _name_counter(state)) and (is_committed or state not in self._confirmed):
-            self._confirmed[state] = state.dict.get(name) if is_committed else None
-
-    def list_detached(self) -> list[Any]:
-        """Return the objects that have left the session with a version that a rollback may undo."""
-        return [
-            state.obj()
-            for state in {*self._confirmed, *self._before_write}
-            if state.detached and state.obj() is not None
-        ]
-
-    def void_unconfirmed_versions(self, entities: Iterable[Any]) -> None:
-        """Give version 0 to the objects whose version is being rolled back, because another writer may get it next."""
-        for state in map(instance_state, entities):
-            if (name := _name_counter(state)) and name in state.dict:
-                stored = self._before_write.get(state, {})
-                if stored.get(name, originals_of(state).get(name, state.dict[name])) != self._confirmed.get(state):
-                    set_committed_value(state.obj(), name, 0)
-                    stored.pop(name, None)
-
-
-def _name_counter(state: _State) -> str | None:
-    if state.mapper.version_id_col is None or not (model := model_of(state.class_)).counts_versions:
-        return None
-    return preparer_of(model).columns.version
+def flag_all(changes: Iterable[tuple[object, str]]) -> None:
+    for entity, name in changes:
+        flag_modified(entity, name)

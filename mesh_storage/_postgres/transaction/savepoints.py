@@ -1,4 +1,4 @@
-"""The `savepoint()` blocks that are open in a transaction. `aio/_postgres/savepoint.py` sends their SQL."""
+"""The `savepoint()` blocks that are open in a transaction. `aio/_session/savepoint.py` sends their SQL."""
 
 from collections.abc import Callable
 from typing import Any

@@ -30,8 +30,8 @@ from mesh_storage._mapping.write_values import Sent, preparer_of
 from mesh_storage._postgres.error_translation import QUOTED
 from mesh_storage._postgres.statement import Parameters, Row, Statement
 from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
-from mesh_storage.aio._postgres.session import AsyncJoinedSession, session_of
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._session.session import AsyncJoinedSession, session_of
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError
 from mesh_storage.models import LogEntry, Message
 
@@ -159,7 +159,7 @@ class AsyncSessionCalls[M]:
 
         def delete(session: AsyncJoinedSession) -> bool:
             is_own = given is not None and given in session
-            session.flush_with(())
+            session.flusher.flush_with(())
             if is_own and instance_state(given).deleted:  # The flush has deleted it as an orphan.
                 return True
             if cascade and given is not None and not is_own:
@@ -171,7 +171,7 @@ class AsyncSessionCalls[M]:
             preparer.check_version(expected, vars(entity))
             session.outdated.unload_cascades([entity] if cascade else [], only_outdated=False)
             session.outdated.relationships.discard(instance_state(entity))
-            with session.flushing_only(()):
+            with session.json_tracker.flushing_only(()):
                 bulk.delete_objects(session, [entity], cascade=cascade)
             return True
 
@@ -179,7 +179,7 @@ class AsyncSessionCalls[M]:
 
     async def delete_many(self, criteria: Sequence[Criterion]) -> int:
         def delete(session: AsyncJoinedSession) -> int:
-            session.flush_with(())
+            session.flusher.flush_with(())
             return bulk.delete_many(session, self._model, criteria)
 
         return await self.write(delete)
@@ -188,9 +188,9 @@ class AsyncSessionCalls[M]:
         self, work: Callable[[Reader[M]], T], load: Sequence[Any] = (), *, for_update: ForUpdate = False
     ) -> T:
         session = session_of(self._transaction)
-        if session.has_pending_changes() and self._transaction.failure is None:
+        if session.flusher.has_pending_changes() and self._transaction.failure is None:
             # An error of this flush must not be blamed on the criteria of the read.
-            await self._transaction.in_session(session.autoflush_with, ())
+            await self._transaction.in_session(session.flusher.autoflush_with, ())
         reader = Reader(session, self._model, load, for_update)
         return await _call_translated(self._transaction, self._model.read_footprint, lambda: work(reader))
 
@@ -204,7 +204,7 @@ class AsyncSessionCalls[M]:
             count = bulk.update_many(session, model, criteria, values, written)
             if written and not model.has_plain_key:
                 written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
-            session.read_keys_again(written or ())
+            session.session_rows.read_keys_again(written or ())
             return count
 
         with naming_field(self._transaction, model, [assigned]):
@@ -332,7 +332,9 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
     is_detached = False
 
     def _build(self, model: ModelInfo[Any], rows: Sequence[Row], for_update: ForUpdate) -> Iterable[Any]:
-        return session_of(self._transaction).join_loaded(model, model.load(rows), is_refresh=bool(for_update))
+        return session_of(self._transaction).session_rows.join_loaded(
+            model, model.load(rows), is_refresh=bool(for_update)
+        )
 
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
         if not rows:

@@ -329,7 +329,7 @@ class AsyncCheckout[TransactionT]:
         with connection.grace():
             try:
                 if session is not None:
-                    await call_sqlalchemy(session.follow_rollback)
+                    await call_sqlalchemy(session.lifecycle.follow_rollback)
                 await self.roll_back()
             except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
                 # The server rolls back the transaction of a lost connection, so only the client side needs closing.

@@ -32,7 +32,7 @@ async def abandon(transaction: AsyncTransaction) -> None:
     """Close a lazy transaction that never acquired a connection."""
     transaction.mark_released()
     if transaction.session is not None:
-        await call_sqlalchemy(transaction.session.end)
+        await call_sqlalchemy(transaction.session.lifecycle.end)
     transaction.objects.undo(is_last=True)
 
 
@@ -46,13 +46,13 @@ async def close(transaction: AsyncTransaction) -> bool:
         try:
             if is_exclusive and transaction.commits.progress is not FINISHED:
                 if session is not None:
-                    await call_sqlalchemy(session.detach)
+                    await call_sqlalchemy(session.lifecycle.detach)
                 await transaction.undo_work(is_last=True)
         finally:
             if transaction.state is OPEN:
                 transaction.mark_released()
             if session is not None:
-                await call_sqlalchemy(session.end)
+                await call_sqlalchemy(session.lifecycle.end)
         if is_exclusive and transaction.is_idle():
             await connection.unshare(is_changed=transaction.needs_reset())
         if is_exclusive and transaction.is_idle() and connection.events.needs_checkin:

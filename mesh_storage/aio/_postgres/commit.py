@@ -36,8 +36,10 @@ async def prepare_commit(transaction: AsyncTransaction) -> None:
     if transaction.objects.edited_entries and not transaction.has_failed():
         transaction.objects.edited_entries.check()
     session = transaction.session
-    if session is not None and not transaction.has_failed() and session.needs_preparation():
-        await transaction.in_session(session.prepare_commit)
+    if session is None or transaction.has_failed():
+        return
+    if session.is_exposed or session.lifecycle.needs_preparation():
+        await transaction.in_session(session.lifecycle.prepare_commit)
 
 
 async def commit(transaction: AsyncTransaction) -> None:
@@ -80,7 +82,7 @@ async def _commit_unconnected(transaction: AsyncTransaction) -> bool:
     options.after(now() - transaction.block_began_at)  # This raises if the timeout has expired.
     transaction.objects.settle()
     if transaction.session is not None:
-        await call_sqlalchemy(transaction.session.follow_commit, transaction.commits.is_last)
+        await call_sqlalchemy(transaction.session.lifecycle.follow_commit, transaction.commits.is_last)
     return True
 
 
@@ -279,7 +281,7 @@ async def _finish(transaction: AsyncTransaction, *, is_in_time: bool) -> None:
     transaction.objects.settle()
     if transaction.session is not None:
         try:
-            await call_sqlalchemy(transaction.session.follow_commit, commits.is_last)
+            await call_sqlalchemy(transaction.session.lifecycle.follow_commit, commits.is_last)
         except MeshStorageError as error:
             blame_listener(transaction, error, error)
             raise

@@ -13,8 +13,8 @@ from mesh_storage._postgres.transaction.states import OPEN
 from mesh_storage._util.callers import EDITING
 from mesh_storage.aio._concurrency.primitives import call_back, call_sqlalchemy, uninterrupted
 from mesh_storage.aio._postgres.deadline_connection import LOST
-from mesh_storage.aio._postgres.session import session_of
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._session.session import session_of
 from mesh_storage.errors import MeshStorageError
 
 _HAS_NO_WRITES = b"SELECT WHERE pg_current_xact_id_if_assigned() IS NULL"
@@ -44,11 +44,11 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     EDITING.set(transaction.objects)  # FastAPI opens the unit of work of a sync dependency in another context.
     try:
         if session is not None:
-            await transaction.in_session(session.enter_savepoint)
+            await transaction.in_session(session.nested_transactions.enter_savepoint)
         yield
         transaction.check_open()  # In a forked child, the savepoint belongs to the parent process.
         if transaction.session is not None:
-            await transaction.in_session(transaction.session.release_savepoint)
+            await transaction.in_session(transaction.session.nested_transactions.release_savepoint)
     except BaseException as error:
         transaction.savepoints.pin()
         has_written = connection.pending_writes > writes[1] or connection.session_writes > session_writes
@@ -56,11 +56,13 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
         connection.has_written, connection.pending_writes, connection.has_lost_writes = writes
         restored = (transaction.objects.scopes.undo_savepoint if is_callers else transaction.objects.scopes.undo)(scope)
         if transaction.session is not None:
-            transaction.session.continue_after_savepoint(restored if is_callers else [], has_written=has_written)
+            transaction.session.nested_transactions.continue_after_savepoint(
+                restored if is_callers else [], has_written=has_written
+            )
         await listeners.repeat_if_undone()
         if transaction.session is not None and transaction.failure is None and isinstance(error, Exception):
             with suppress(MeshStorageError):  # The next call reports that the transaction has failed.
-                await transaction.in_session(transaction.session.load_expired)
+                await transaction.in_session(transaction.session.nested_transactions.load_expired)
         raise
     finally:
         EDITING.set(editing)
@@ -90,7 +92,7 @@ async def _roll_back(transaction: AsyncTransaction, name: bytes, error: BaseExce
         transaction.check_open()
     try:
         if transaction.session is not None:
-            await call_sqlalchemy(transaction.session.leave_savepoint, error)
+            await call_sqlalchemy(transaction.session.nested_transactions.leave_savepoint, error)
     finally:
         transaction.savepoints.leave(transaction.savepoints.depth - 1)
         if transaction.state is OPEN and transaction.connection.pgconn.transaction_status != LOST:
@@ -126,7 +128,7 @@ class AsyncBeginListeners:
         transaction = self._transaction
         if self._are_inside and transaction.failure is None:
             try:
-                await transaction.in_session(session_of(transaction).announce_begin)
+                await transaction.in_session(session_of(transaction).nested_transactions.announce_begin)
             except MeshStorageError as error:
                 transaction.fail(error)  # The transaction must not continue without that SQL.
 

@@ -1,0 +1,119 @@
+"""Keep the objects of a Session readable after a rollback, which expires them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from functools import cached_property
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from sqlalchemy.orm import InstanceState, LoaderCallableStatus
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
+
+from mesh_storage._adapters.sqlalchemy import originals_of
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.related_objects import list_loadable, list_related
+from mesh_storage._mapping.write_values import preparer_of
+
+_State = InstanceState[Any]
+
+
+class StoredValues:
+    """The values that objects had before a transaction changed them. They stay readable after its rollback."""
+
+    def __init__(self) -> None:
+        self.is_used = False
+        """Whether anything has been recorded. Most blocks only read, and then need none of the weak collections."""
+        self._has_flushed = False
+
+    @cached_property
+    def _confirmed(self) -> WeakKeyDictionary[_State, object]:
+        """The version counters that cannot come from an uncommitted write."""
+        self.is_used = True
+        return WeakKeyDictionary()
+
+    @cached_property
+    def _before_write(self) -> WeakKeyDictionary[_State, dict[str, Any]]:
+        self.is_used = True
+        return WeakKeyDictionary()
+
+    @cached_property
+    def _before_rollback(self) -> WeakKeyDictionary[_State, dict[str, Any]]:
+        self.is_used = True
+        return WeakKeyDictionary()
+
+    @cached_property
+    def added_or_deleted(self) -> WeakSet[_State]:
+        """The objects that a flush has inserted or deleted. Only the Session's rollback can restore them."""
+        return WeakSet()
+
+    def forget(self) -> None:
+        """Begin the next transaction after a commit."""
+        vars(self).clear()
+        self.is_used = self._has_flushed = False
+
+    def note_written(self, entities: Iterable[Any]) -> None:
+        """Remember the stored values of objects that are about to be written or refreshed."""
+        self.is_used = self._has_flushed = True
+        for state in map(instance_state, entities):
+            values = {**state.dict, **originals_of(state)}
+            stored = {name: values[name] for name in values.keys() & state.mapper.column_attrs.keys()}
+            self._before_write[state] = stored | self._before_write.get(state, {})
+
+    def is_written(self, entity: Any) -> bool:
+        return instance_state(entity) in self._before_write
+
+    def save(self, entities: Collection[Any], *, is_final: bool = True) -> None:
+        """Keep the values that objects had when they were read, before a rollback expires them.
+
+        After a flush, the former contents of a relationship are no longer known, so it stays unloaded.
+        """
+        self.void_unconfirmed_versions(entities if is_final else ())
+        for state in map(instance_state, entities):
+            attributes = state.dict
+            values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
+            for link in () if self._has_flushed else list_loadable(state.mapper):
+                if link.key in attributes:
+                    values[link.key] = list_related(attributes, link) if link.uselist else attributes[link.key]
+            values |= {name: value for name, value in originals_of(state).items() if name in values}
+            values |= self._before_write.pop(state, {})
+            known = {name: value for name, value in values.items() if not isinstance(value, LoaderCallableStatus)}
+            self._before_rollback.setdefault(state, {}).update(known)
+
+    def restore(self) -> None:
+        """Make the objects that a rollback has expired readable again. Call this after detaching them."""
+        saved = [(state.obj(), state, values) for state, values in [*self._before_rollback.items()]]
+        for is_relationship in (False, True):  # A dict or a set reads the columns of its members.
+            for entity, state, values in saved:
+                if entity is not None and state.detached:
+                    for name in values.keys() - state.dict.keys():
+                        if (name in state.mapper.relationships) is is_relationship:
+                            set_committed_value(entity, name, values[name])
+        self._before_rollback.clear()
+
+    def note_version(self, state: _State, *, is_committed: bool) -> None:
+        if (name := _name_counter(state)) and (is_committed or state not in self._confirmed):
+            self._confirmed[state] = state.dict.get(name) if is_committed else None
+
+    def list_detached(self) -> list[Any]:
+        """Return the objects that have left the session with a version that a rollback may undo."""
+        return [
+            state.obj()
+            for state in {*self._confirmed, *self._before_write}
+            if state.detached and state.obj() is not None
+        ]
+
+    def void_unconfirmed_versions(self, entities: Iterable[Any]) -> None:
+        """Give version 0 to the objects whose version is being rolled back, because another writer may get it next."""
+        for state in map(instance_state, entities):
+            if (name := _name_counter(state)) and name in state.dict:
+                stored = self._before_write.get(state, {})
+                if stored.get(name, originals_of(state).get(name, state.dict[name])) != self._confirmed.get(state):
+                    set_committed_value(state.obj(), name, 0)
+                    stored.pop(name, None)
+
+
+def _name_counter(state: _State) -> str | None:
+    if state.mapper.version_id_col is None or not (model := model_of(state.class_)).counts_versions:
+        return None
+    return preparer_of(model).columns.version

@@ -1,0 +1,184 @@
+"""Flush a Session: validate its changes, and record the outcome in its transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+from itertools import chain
+from typing import Any
+
+from sqlalchemy import event
+from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm.exc import FlushError, StaleDataError
+
+from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.session.reloading import OutdatedObjects
+from mesh_storage._mapping.session.stored_values import StoredValues
+from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
+from mesh_storage._mapping.write_values import check_assigned_versions, mark_replacements, preparer_of
+from mesh_storage._postgres.statement import Parameters, Statement
+from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
+
+_State = InstanceState[Any]
+
+_MAX_FLUSHES = 100
+
+
+class AsyncFlusher:
+    """Writes the changes of one Session. `inherited` has the methods of the application's Session class."""
+
+    def __init__(
+        self,
+        session: Session,
+        inherited: Session,
+        transaction: AsyncTransaction,
+        *,
+        tracker: SessionTracker,
+        outdated: OutdatedObjects,
+        stored: StoredValues,
+    ) -> None:
+        self._session = session
+        self._inherited = inherited
+        self._transaction = transaction
+        self._tracker = tracker
+        self._outdated = outdated
+        self._stored = stored
+        self._flushed: Sequence[Any] = ()
+
+    def may_have_changes(self) -> bool:
+        return self._tracker.has_documents or self.has_pending_changes()
+
+    def has_pending_changes(self) -> bool:
+        """Return whether a flush may have something to write, apart from in-place JSON changes."""
+        return not is_clean(self._session) or self._transaction.objects.has_resumed_objects
+
+    def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
+        """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
+        if self._session.autoflush and not self._transaction.options.read_only:
+            changed_json = self._tracker.changed_ahead_of(statement, parameters)
+            if changed_json or self.has_pending_changes():
+                with self._tracker.flushing_only(changed_json):
+                    self._session.flush()
+
+    def flush_with(self, entities: Iterable[Any]) -> None:
+        """Flush, but look for in-place JSON changes only in these objects and in those that have other changes."""
+        changed_json = list(self._tracker.changed_in_place(entities))
+        if changed_json or self.has_pending_changes():
+            with self._tracker.flushing_only(changed_json) if self._tracker.has_documents else nullcontext():
+                self._session.flush()
+
+    def autoflush_with(self, entities: Iterable[Any]) -> None:
+        if self._session.autoflush and not self._transaction.options.read_only:
+            self.flush_with(entities)
+
+    def flush_until_clean(self) -> None:
+        """Flush until `after_flush` listeners stop adding or changing objects, as `Session.commit` does."""
+        for _ in range(_MAX_FLUSHES):
+            if not self.has_pending_changes():
+                return
+            self._session.flush()
+        raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
+
+    def flush_changes(self, objects: Sequence[Any] | None) -> None:
+        if self._session.in_nested_transaction():
+            check_awaited()  # The flush would fail, and SQLAlchemy would forget the savepoint without rolling it back.
+        new = [*self._session.new]
+        deleted = [*self._session.deleted]
+        changed = [*self._session.dirty]
+        self._outdated.prepare_flush(changed)
+        options = self._transaction.options
+        if options.read_only:
+            for entity in chain(new, deleted, filter(self._session.is_modified, changed)):
+                options.check_writable(entity)
+        # If a value is invalid, nothing has been sent, so the caller may correct it and continue.
+        if not (has_listeners := bool(events_of(self._session).before_flush)):
+            _validate(chain(new, changed))
+        self._stored.note_written(changed)
+        if new or deleted:
+            self._stored.added_or_deleted.update(map(instance_state, chain(new, deleted)))
+            mark_replacements(new, deleted)
+        compared = frozenset(map(_get_key_and_version, chain(changed, deleted)))
+        was_flushing = self._outdated.set_flushing(True)
+        autoflush, self._session.autoflush = self._session.autoflush, False  # A listener may call a repository.
+        if has_listeners:  # They may still convert or assign values, so the check comes last.
+            event.listen(self._session, "before_flush", self._validate_changes)
+        try:
+            check_assigned_versions(chain(changed, deleted))
+            self._flushed = changed  # An equal assignment replaces a JSON value too.
+            self._inherited.flush(objects)
+            self._follow_flush(changed)
+        except BaseException as error:
+            failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
+            self._note_failed_flush(failure)
+            if failure is error:
+                raise
+            raise failure from error
+        finally:
+            if has_listeners:
+                event.remove(self._session, "before_flush", self._validate_changes)
+            self._flushed = ()
+            self._outdated.set_flushing(was_flushing)
+            if not self._transaction.is_waiting:
+                self._transaction.connection.is_flushing = was_flushing
+            self._session.autoflush = autoflush
+
+    def _follow_flush(self, changed: list[Any]) -> None:
+        for entity in self._flushed:
+            self._tracker.note(entity)
+        self._outdated.renew_other_classes(changed)
+
+    def _note_failed_flush(self, failure: BaseException) -> None:
+        is_untouched = self._session.is_active and isinstance(failure, InvalidInputError)
+        # Inside a savepoint that the caller has created, SQLAlchemy rolls back only that one, so the work can continue.
+        if not is_untouched and (self._transaction.savepoints.depth or not self._session.in_nested_transaction()):
+            # Without `await`, the next call raises before it has recorded anything.
+            fail_if_inactive(self._session, self._transaction)
+            call_back(self._transaction.note_failure(failure))
+
+    def _validate_changes(self, *_: object) -> None:
+        flag_all(self._tracker.changed_in_place(self._session.dirty))
+        _validate(chain(self._session.new, self._session.dirty))
+
+    def note_flush(self) -> None:
+        if events_of(self._session).before_flush:  # A listener may have changed further objects.
+            self._flushed = [*self._session.dirty]
+        if self._tracker.has_documents:
+            listened = (entity for entity in self._flushed if events_of(instance_state(entity).mapper).before_update)
+            for entity, name in self._tracker.changed_in_place(listened):
+                if name not in originals_of(instance_state(entity)):
+                    field = f"{type(entity).__name__}.{name}"
+                    message = f"a before_update listener has changed {field} in place; call flag_modified there"
+                    raise InvalidInputError(message, field=field)
+
+
+def _validate(entities: Iterable[Any]) -> None:
+    for entity in entities:
+        preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
+
+
+def _get_key_and_version(entity: Any) -> tuple[object, object]:
+    """Return an object's identity key and version. The version is False if the model has no version column."""
+    state = instance_state(entity)
+    column = state.mapper.version_id_col
+    if column is None:
+        return state.key, False
+    name = state.mapper.get_property_by_column(column).key
+    return state.key, originals_of(state).get(name, state.dict.get(name))
+
+
+def fail_if_inactive(session: Session, transaction: AsyncTransaction) -> bool:
+    """Return whether SQLAlchemy has discarded the session's changes, and if so, prevent a commit of the rest."""
+    if session.is_active:
+        return False
+    assert transaction.session is not None, "this is the session of the transaction"
+    if transaction.failure is None and transaction.session.lifecycle.is_listener_at_fault(None):
+        message = "the last commit is stored, but its after_commit listener failed; open another unit of work"
+        transaction.fail(MeshStorageError(message, committed="unknown"))
+    elif transaction.failure is None:
+        message = "a write of the session failed, or a lazy load without `await` interrupted its flush; roll back"
+        transaction.fail(MeshStorageError(message))
+    return True

@@ -1,0 +1,210 @@
+"""Make a Session follow the commits and rollbacks of its transaction, and close it when the block ends."""
+
+from __future__ import annotations
+
+import logging
+from itertools import chain
+from typing import Any
+
+from sqlalchemy import inspect
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
+
+from mesh_storage._adapters.sqlalchemy import autobegin, events_of, mark_prepared
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.related_objects import drop_contradicted
+from mesh_storage._mapping.session.reloading import OutdatedObjects, list_stored_attributes
+from mesh_storage._mapping.session.stored_values import StoredValues
+from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
+from mesh_storage._mapping.session.writing import attach_restored
+from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS, arose_from
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._session.flusher import AsyncFlusher, fail_if_inactive
+from mesh_storage.aio._session.nested import AsyncNestedTransactions
+from mesh_storage.aio._session.rows import AsyncSessionRows
+from mesh_storage.errors import MeshStorageError
+
+logger = logging.getLogger("mesh_storage")
+
+
+class AsyncSessionLifecycle:
+    """Ends the transactions of one Session, whose objects stay readable afterwards."""
+
+    def __init__(
+        self,
+        session: Session,
+        inherited: Session,
+        transaction: AsyncTransaction,
+        *,
+        tracker: SessionTracker,
+        outdated: OutdatedObjects,
+        stored: StoredValues,
+        rows: AsyncSessionRows,
+        flusher: AsyncFlusher,
+        nested: AsyncNestedTransactions,
+    ) -> None:
+        self._session = session
+        self._inherited = inherited
+        self._transaction = transaction
+        self._tracker = tracker
+        self._outdated = outdated
+        self._stored = stored
+        self._rows = rows
+        self._flusher = flusher
+        self._nested = nested
+        self._is_prepared = False
+        self._is_following_commit = False
+        self._following_rollback = False
+        self._listener_failure: tuple[BaseException, SessionTransaction | None] | None = None
+        """The error that a listener raised after a commit, and the transaction that it left inactive, if any."""
+
+    def needs_preparation(self) -> bool:
+        """Return False if a commit finds nothing to flush, load or announce, as in most blocks that only read."""
+        is_used = self._stored.is_used or self._nested.to_reload or self._transaction.connection.has_written
+        return bool(
+            is_used
+            or self._flusher.may_have_changes()
+            or events_of(self._session).before_commit
+            or not self._session.is_active
+        )
+
+    def prepare_commit(self) -> None:
+        """Release the caller's open savepoints, call the `before_commit` listeners and flush, in SQLAlchemy's order."""
+        if self._is_prepared or fail_if_inactive(self._session, self._transaction):
+            return
+        flag_all(self._tracker.sweep())
+        self._transaction.objects.scopes.resume_changed()
+        while (nested := self._session.get_nested_transaction()) is not None and nested.is_active:
+            nested.commit()
+        if emit := events_of(self._session).before_commit:
+            autobegin(self._session)
+            emit(self._session)
+            fail_if_inactive(self._session, self._transaction)
+            self._session.flush()  # A listener may have changed JSON in place.
+        if self._flusher.has_pending_changes():
+            with self._tracker.flushing_only(()):
+                self._session.flush()
+            self._flusher.flush_until_clean()
+        self._nested.load_expired()
+        if self._transaction.connection.has_written:
+            drop_contradicted(self._session, self._outdated.renew_columns)
+        if emit:
+            # SQLAlchemy would call the listeners again, after the COMMIT.
+            mark_prepared(self._session.get_transaction())
+            self._is_prepared = True
+
+    def follow_commit(self, is_last: bool) -> None:  # noqa: FBT001 - it is called in a greenlet
+        """Update the session after a commit, so that flushed objects stay persistent."""
+        self._is_prepared = False
+        self._stored.forget()
+        if not is_last:
+            self._outdated.note_commit()
+            for state in self._outdated.columns:
+                self._rows.confirm_version(state)
+        self._is_following_commit = True
+        try:
+            self._inherited.commit()
+        except BaseException as error:
+            self._listener_failure = error, self._session.get_transaction()
+            raise
+        finally:
+            self._is_following_commit = False
+
+    def note_commit(self) -> None:
+        """Refuse a commit of the session's own transaction object, which would not reach the server."""
+        if not self._is_following_commit and not self._session.in_nested_transaction():
+            message = "this commit has stored nothing; call uow.commit() or session.commit() instead"
+            raise self._transaction.fail(MeshStorageError(message))
+
+    def is_listener_at_fault(self, error: BaseException | None) -> bool:
+        """Return whether a listener that follows a commit has caused the error, or has left the session inactive."""
+        if self._is_following_commit or self._listener_failure is None:
+            return self._is_following_commit
+        cause, inactive = self._listener_failure
+        return arose_from(error, cause) or (inactive is not None and inactive is self._session.get_transaction())
+
+    def follow_rollback(self) -> None:
+        """Update the session after a rollback. Objects inserted in the transaction become transient again."""
+        self._following_rollback = True
+        self._is_prepared = False
+        try:
+            if self._stored.is_used:
+                self._stored.void_unconfirmed_versions(self._stored.list_detached())
+            self._roll_back_objects()
+        finally:
+            self._following_rollback = False
+
+    def _roll_back_objects(self) -> None:
+        self._stored.added_or_deleted.clear()
+        if not self._session.is_active:
+            # SQLAlchemy has already rolled back, and would warn about changes made since then.
+            self._expunge_each([*self._session.new, *self._session.dirty, *self._session.deleted])
+        elif self._session.in_transaction():
+            # On a lost connection, SQLAlchemy expires the objects without `after_rollback`.
+            self._stored.save([*self._session.identity_map.values()])
+        try:
+            self._inherited.rollback()
+        except DRIVER_ERRORS as error:
+            # The server rolls back the transaction of a lost connection.
+            logger.debug("rollback failed", exc_info=error)
+
+    def note_rollback(self) -> None:
+        """Handle a rollback that SQLAlchemy performed, for example because a `session.begin()` block raised.
+
+        If the whole transaction was rolled back, the unit of work is marked as failed so that it cannot commit. If only
+        a savepoint was rolled back, only the writes made since that savepoint are undone.
+        """
+        transaction = self._transaction
+        if (savepoint := self._session.get_nested_transaction()) is not None:
+            self._nested.note_rollback(savepoint)
+        elif not self._following_rollback:
+            self._stored.save([*self._session.identity_map.values()])
+        if self._following_rollback or transaction.is_waiting:
+            return
+        if transaction.is_idle() and not transaction.connection.sqlalchemy.in_transaction():
+            message = "a session.begin() block raised, and the whole unit of work was rolled back; use savepoint()"
+            transaction.fail(MeshStorageError(message))
+
+    def note_undeleted(self, entity: Any) -> None:
+        """Record an object whose deletion is being rolled back."""
+        self._stored.save([entity], is_final=not self._session.in_nested_transaction())
+
+    def continue_after_rollback(self, restored: list[Any]) -> None:
+        """Keep the objects usable in the rest of the block."""
+        if self._transaction.connection.closed:  # Nothing could load an expired attribute.
+            self._session.expunge_all()
+            self._stored.restore()
+            return
+        for entity in attach_restored(self._session, self._transaction.objects.scopes, restored):
+            self._session.expire(entity, list_stored_attributes(instance_state(entity)))
+        # Primary keys cannot be outdated, so asyncio can read them too.
+        for entity in self._session.identity_map.values():
+            for name, value in zip(model_of(type(entity)).keys, instance_state(entity).identity or (), strict=True):
+                set_committed_value(entity, name, value)
+
+    def detach(self) -> None:
+        """Expunge objects so that they stay readable, because a rollback would expire all their attributes.
+
+        New and deleted objects stay in the session. Modified objects also stay if the commit may have succeeded despite
+        an error.
+        """
+        if self._transaction.connection.has_written:
+            self._stored.void_unconfirmed_versions(self._session.identity_map.values())
+        in_doubt = self._transaction.failure is not None and self._transaction.failure.committed != "no"
+        self._stored.added_or_deleted.update(
+            map(inspect, chain(self._session.dirty if in_doubt else (), self._session.deleted))
+        )
+        unwritten = (entity for entity in self._session.identity_map.values() if not self._stored.is_written(entity))
+        self._expunge_each([entity for entity in unwritten if inspect(entity) not in self._stored.added_or_deleted])
+
+    def _expunge_each(self, entities: list[Any]) -> None:
+        for entity in entities:
+            if inspect(entity).session is self._session:  # A cascade may already have expunged the object.
+                self._session.expunge(entity)
+
+    def end(self) -> None:
+        """Close the session at the end of the unit of work."""
+        self._nested.forget_all()
+        self._session.close()
+        if self._stored.is_used:
+            self._stored.restore()

@@ -1,0 +1,191 @@
+"""The nested transactions of a Session: those that follow `uow.savepoint()`, and those of `begin_nested()`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import events_of, parents_of
+from mesh_storage._mapping.related_objects import Loaded, list_loaded
+from mesh_storage._mapping.session.reloading import (
+    OutdatedObjects,
+    list_current_columns,
+    list_stored_attributes,
+    reload_columns,
+)
+from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
+from mesh_storage._mapping.session.writing import attach_restored
+from mesh_storage._mapping.snapshots import Scope
+from mesh_storage.aio._postgres.deadline_connection import ABORTED
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+
+_State = InstanceState[Any]
+
+
+class AsyncNestedTransactions:
+    """Restores the objects of one Session when a savepoint fails, and keeps its writes when the Session is closed."""
+
+    def __init__(
+        self,
+        session: Session,
+        inherited: Session,
+        transaction: AsyncTransaction,
+        tracker: SessionTracker,
+        outdated: OutdatedObjects,
+    ) -> None:
+        self._session = session
+        self._inherited = inherited
+        self._transaction = transaction
+        self._tracker = tracker
+        self._outdated = outdated
+        self._followed: dict[int, SessionTransaction] = {}
+        """The session's nested transaction for each savepoint of the unit of work, keyed by nesting depth."""
+        self._scopes: dict[SessionTransaction, Scope] = {}
+        """The scope of each savepoint that the caller opened through the session."""
+        self._rolled_back: SessionTransaction | None = None
+        self._writes_before: dict[SessionTransaction, int] = {}
+        """The connection's `pending_writes` when each nested transaction sent its SAVEPOINT."""
+        self._is_closing = False
+        """Whether `close` has left the session's transaction open for the sake of a `savepoint()` block."""
+        self.to_reload: Collection[Loaded] = ()
+        """The relationships that were loaded before the rollback of a savepoint."""
+
+    def begin_for_caller(self) -> SessionTransaction:
+        """Begin the savepoint of `begin_nested()` at once, so that it also covers the writes of repositories."""
+        started = self._inherited.begin(nested=True)
+        self._session.connection()
+        self._scopes[started] = self._transaction.objects.scopes.enter()
+        return started
+
+    def note_connection(self, innermost: SessionTransaction) -> None:
+        """Record the writes so far, because SQLAlchemy sends a SAVEPOINT when it first asks for the connection."""
+        for opened in (innermost, *self._followed.values()):
+            if opened.is_active:
+                self._writes_before.setdefault(opened, self._transaction.connection.pending_writes)
+
+    def note_rollback(self, savepoint: SessionTransaction) -> None:
+        """Prepare the objects for SQLAlchemy's rollback of a savepoint."""
+        # SQLAlchemy expires only the objects that it knows to be changed.
+        flag_all(change for change in self._tracker.sweep() if change[0] in self._session)
+        if savepoint in self._scopes:
+            self._undo_nested(savepoint)
+        states = [*map(instance_state, self._session.identity_map.values())]
+        self.to_reload = list_loaded(states)
+        for state in states:  # SQLAlchemy would still delete a child whose removal is rolled back.
+            parents_of(state).clear()
+
+    def forget_all(self) -> None:
+        """Forget the savepoints that were left open at the end of the block."""
+        self._followed.clear()
+        self._writes_before.clear()
+
+    def enter_savepoint(self) -> None:
+        """Begin a nested session transaction for a new savepoint, so that a rollback can restore object state."""
+        self._followed[self._transaction.savepoints.depth] = self._inherited.begin(nested=True).__enter__()
+        self._outdated.enter_savepoint()
+
+    def release_savepoint(self) -> None:
+        """Commit the nested transaction of the innermost savepoint, which calls its listeners and then flushes."""
+        nested = self._followed.get(self._transaction.savepoints.depth)
+        if nested is None or not nested.is_active:
+            self._session.flush()
+        else:
+            with self._tracker.flushing_only(self._tracker.changed_in_place()):
+                nested.commit()
+        self.leave_savepoint(None)
+        if not self._followed:
+            self._outdated.leave_savepoints()
+
+    def leave_savepoint(self, error: BaseException | None) -> None:
+        """End the nested transaction of the innermost savepoint. It is rolled back if `error` is given."""
+        if (nested := self._followed.pop(self._transaction.savepoints.depth, None)) is None:
+            return
+        is_closed = (
+            self._is_closing and not self._session.identity_map
+        )  # Otherwise, the caller has used the session again.
+        nested.__exit__(None if error is None else type(error), error, None)
+        if self._is_closing and not self._followed:
+            self._is_closing = False
+            if is_closed and not self._session.in_nested_transaction():
+                Session.close(self._session)  # The application's override has run already.
+
+    def announce_begin(self) -> None:
+        """Call the `after_begin` listeners again, because a rollback to a savepoint has undone their SQL."""
+        if emit := events_of(self._session).after_begin:
+            connection = self._session.connection()
+            emit(self._session, self._session.get_transaction(), connection)
+
+    def _undo_nested(self, savepoint: SessionTransaction) -> None:
+        self._rolled_back = savepoint
+        connection = self._transaction.connection
+        writes_before = self._writes_before.pop(savepoint, 0)
+        if connection.pending_writes > writes_before:
+            connection.pending_writes = writes_before
+            self._writes_before[savepoint] = -1  # After a failed flush, `close` must still report these writes.
+
+    def note_end(self, ended: SessionTransaction) -> None:
+        """Leave the scope of a savepoint that the caller has opened through the session."""
+        self._writes_before.pop(ended, None)
+        if ended in self._scopes:
+            scopes = self._transaction.objects.scopes
+            if ended is self._rolled_back:
+                self.continue_after_savepoint(scopes.undo_savepoint(self._scopes.pop(ended)), has_written=False)
+            else:
+                scopes.keep(self._scopes.pop(ended))
+
+    def continue_after_savepoint(self, restored: list[Any], *, has_written: bool) -> None:
+        """Expire the objects that may show the writes of a failed savepoint. SQLAlchemy knows only the flushed ones."""
+        states = {*map(instance_state, attach_restored(self._session, self._transaction.objects.scopes, restored))}
+        states.update(self._outdated.read_in_savepoint or () if has_written else ())
+        self.to_reload = {*self.to_reload, *list_loaded(states)}
+        for state in states:
+            if state.session is self._session and state.persistent:
+                self._session.expire(state.obj(), list_stored_attributes(state))
+        if not self._followed:
+            self._outdated.leave_savepoints()
+
+    def load_expired(self) -> None:
+        """Load what a flush or a rollback has expired, so that it can be read under asyncio and after the block."""
+        states = map(instance_state, self._session.identity_map.values())
+        if expired := [state.obj() for state in states if state.expired_attributes and _list_expired(state)]:
+            reload_columns(self._session, expired, _list_expired)
+        loaded, self.to_reload = self.to_reload, ()
+        if loaded:
+            self._outdated.reload((state, link) for state, link in loaded if link.key not in state.dict)
+
+    def close_with(self, close: Callable[[], None]) -> None:
+        """Detach all objects, but keep the writes of an open `savepoint()` block, which SQLAlchemy would roll back."""
+        opened: list[SessionTransaction] = []
+        nested = self._session.get_nested_transaction()
+        while nested is not None and nested.nested:
+            opened.append(nested)
+            nested = nested.parent
+        own = self._followed.get(self._transaction.savepoints.depth)
+        if own is None:
+            for nested in opened:
+                self._note_discarded(nested)
+            close()
+            return
+        self._is_closing = True
+        self._session.expunge_all()
+        if own in opened:
+            for abandoned in opened[: opened.index(own)]:
+                self._note_discarded(abandoned)
+                abandoned.close()
+            # After a failed statement, only this rollback lets the block continue.
+            if not own.is_active or self._transaction.connection.pgconn.transaction_status == ABORTED:
+                self._note_discarded(own)
+                own.close()
+
+    def _note_discarded(self, nested: SessionTransaction) -> None:
+        """Make the commit raise if closing this nested transaction rolls back a write."""
+        connection = self._transaction.connection
+        if nested in self._writes_before and connection.pending_writes > self._writes_before[nested]:
+            connection.has_lost_writes = True
+
+
+def _list_expired(state: _State) -> set[str]:
+    return (state.expired_attributes & list_current_columns(state)) - state.dict.keys()

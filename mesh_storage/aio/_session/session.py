@@ -1,0 +1,399 @@
+"""The ORM session of a unit of work, which joins the unit of work's transaction and tracks its outcome.
+
+Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet (see `call_sqlalchemy` and
+`call_back`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import Any, Self, cast
+
+import sqlalchemy
+from sqlalchemy import event
+from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import (
+    STATE,
+    HookedSession,
+    autobegin,
+    expunge_alone,
+    find_own_events,
+    is_clean,
+    is_streamed,
+    list_eager_paths,
+    options_of,
+    peek_objects,
+)
+from mesh_storage._adapters.sqlalchemy.object_state import undelete
+from mesh_storage._mapping.allowlist import WRITES
+from mesh_storage._mapping.related_objects import LoadedRelationships, list_cascade
+from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session.bulk import check_bulk_labels, check_bulk_statement
+from mesh_storage._mapping.session.reloading import OutdatedObjects
+from mesh_storage._mapping.session.session_class import SESSION_EVENTS, ClosingSession
+from mesh_storage._mapping.session.stored_values import StoredValues
+from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
+from mesh_storage._mapping.snapshots import watch_edits
+from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
+from mesh_storage.aio._postgres.commit import commit
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._session.flusher import AsyncFlusher
+from mesh_storage.aio._session.lifecycle import AsyncSessionLifecycle
+from mesh_storage.aio._session.nested import AsyncNestedTransactions
+from mesh_storage.aio._session.rows import AsyncSessionRows
+from mesh_storage.errors import MeshStorageError
+
+_State = InstanceState[Any]
+
+
+def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
+    """Return the transaction's session, creating it on first use."""
+    if transaction.session is None:
+        return transaction.open_session(AsyncJoinedSession)
+    return cast("AsyncJoinedSession", transaction.session)
+
+
+class _Block:
+    """The result of `session.begin()`. The unit of work has always begun, so the block only ends its transaction."""
+
+    nested = False
+    is_active = True
+
+    def __init__(self, session: Session, with_earlier_work: AsyncTransaction | None) -> None:
+        self.session = session
+        self._with_earlier_work = with_earlier_work
+
+    def commit(self) -> None:
+        self.is_active = False
+        self.session.commit()
+
+    def rollback(self) -> None:
+        self.is_active = False
+        self.session.rollback()
+        if self._with_earlier_work is not None:  # The caller may think that only the block was rolled back.
+            message = "a session.begin() block also rolled back the work before it; use savepoint()"
+            self._with_earlier_work.fail(MeshStorageError(message))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if self.is_active:
+            (self.commit if kind is None else self.rollback)()
+
+
+class AsyncJoinedSession(HookedSession, ClosingSession):
+    """An ORM session that joins its unit of work's transaction when it first needs the database."""
+
+    _commit_unit: Callable[[], Any] | None = None
+    is_exposed = False
+    """Whether the caller has accessed the session, and so may have changed server session settings."""
+    _bind: Any = None
+
+    def __init__(self, transaction: AsyncTransaction, **options: Any) -> None:
+        self._joined = transaction
+        super().__init__(**options)
+        inherited = cast("Session", super())
+        stored = StoredValues()
+        self.json_tracker = tracker = SessionTracker(self)
+        self.outdated = outdated = OutdatedObjects(self)
+        self.session_rows = AsyncSessionRows(self, transaction, tracker, outdated, stored)
+        self.flusher = AsyncFlusher(self, inherited, transaction, tracker=tracker, outdated=outdated, stored=stored)
+        self.nested_transactions = AsyncNestedTransactions(self, inherited, transaction, tracker, outdated)
+        self.lifecycle = AsyncSessionLifecycle(
+            self,
+            inherited,
+            transaction,
+            tracker=tracker,
+            outdated=outdated,
+            stored=stored,
+            rows=self.session_rows,
+            flusher=self.flusher,
+            nested=self.nested_transactions,
+        )
+
+    @property
+    def bind(self) -> Any:
+        """The connection of the unit of work, as `get_bind` returns it."""
+        return self._bind or self._connect()
+
+    @bind.setter
+    def bind(self, given: Any) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        if given is not None and given is not self._joined.pool.offline_engine:
+            self._check_bind(given)
+            self._bind = given if isinstance(given, sqlalchemy.Connection) else None
+
+    def _check_bind(self, given: Any) -> None:
+        pool = self._joined.pool
+        if given.engine.url is not pool.offline_engine.url:
+            pool.sessions.check_binds(pool.server.connect.get("dbname"), [given])
+
+    def expose(self, commit_unit: Callable[[], Any]) -> None:
+        """Note that the application has the session, and may commit through it."""
+        self.is_exposed = True
+        self._commit_unit = commit_unit
+
+    def fallback_reasons(self, call: str) -> Iterator[str]:
+        """Yield this session's listeners and options that prevent a repository from bypassing the session."""
+        connection = self._joined.connection
+        for name in find_own_events(self, SESSION_EVENTS) if self.is_exposed else ():
+            if call in SESSION_EVENTS[name]:
+                yield f"{name} session listener"
+        if connection.is_shared and connection.sqlalchemy.get_execution_options().get("schema_translate_map"):
+            yield "schema_translate_map"
+        if getattr(self, "execution_options", None):
+            yield "session option execution_options"
+
+    def set_aside(self, entity: Any) -> None:
+        """Detach an object whose write was rejected, so that no flush stores it unless it is edited again."""
+        flag_all(self.json_tracker.changed_in_place([entity]))
+        expunge_alone(self, entity)
+        self._joined.objects.scopes.follow(instance_state(entity))
+
+    def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
+        """Begin a savepoint eagerly, or return a block that ends the unit of work's transaction."""
+        if not nested:
+            self._joined.savepoints.check_none_open()
+            has_work = self._joined.connection.has_written or self.flusher.has_pending_changes()
+            autobegin(self)
+            return cast("SessionTransaction", _Block(self, self._joined if has_work else None))
+        return self.nested_transactions.begin_for_caller()
+
+    def _close_with(self, close: Callable[[], None]) -> None:
+        self.nested_transactions.close_with(close)
+
+    def _choose_listener(self, statement: Any, parameters: object) -> Callable[[ORMExecuteState], Any] | None:
+        may_write_rows = parameters and not getattr(statement, "is_select", False)
+        has_outdated = self.outdated.columns or self.outdated.relationships
+        return self._execute_statement if may_write_rows or has_outdated or self.json_tracker.has_documents else None
+
+    def _execute_statement(self, executed: ORMExecuteState) -> Any:
+        """Check a statement. If it returns objects from before the last commit, read those again."""
+        self.json_tracker.expect_query(executed)
+        if executed.parameters and not executed.is_select:
+            check_bulk_statement(executed)
+        outdated = self.outdated
+        if outdated.is_renewing or executed.is_column_load or not (outdated.columns or outdated.relationships):
+            return None
+        if is_streamed(executed):
+            self._renew(outdated.columns | outdated.relationships)  # The rows are not fetched yet.
+            return None
+        with outdated.renewing():
+            result = executed.invoke_statement()
+            states = {
+                instance_state(value) for value in peek_objects(result) if STATE in getattr(value, "__dict__", ())
+            }
+        is_deep = any(len(path) > 1 for option in options_of(executed.statement) for path in list_eager_paths(option))
+        self._renew(states, is_deep=is_deep)
+        return result
+
+    def _renew(self, states: set[_State], *, is_deep: bool = False) -> None:
+        if self.outdated.is_flushing:  # The flush has already read the histories of the relationships.
+            self.outdated.renew_columns(states & self.outdated.columns)
+        else:
+            self.outdated.renew(states, is_deep=is_deep)
+
+    def _is_current(self, state: _State) -> bool:
+        """Read a known object again if it is outdated, and return False if its row is gone."""
+        if state not in self.outdated.columns or self.outdated.is_flushing or self.outdated.is_renewing:
+            return True
+        with suppress(MissingGreenlet):  # Under asyncio, a known parent stays readable without `await`.
+            check_awaited()
+            self.outdated.renew({state})
+            return state not in self.outdated.columns
+        return True
+
+    def _wrap_autoflush(self) -> AbstractContextManager[None]:
+        return self.json_tracker.wrap_autoflush()
+
+    def flush(self, objects: Sequence[Any] | None = None) -> None:
+        """Flush the session.
+
+        If the flush fails, SQLAlchemy rolls back, and the unit of work must be rolled back too.
+        """
+        if self.json_tracker.has_documents:
+            self.json_tracker.flag_ahead_of_flush()
+        if self._joined.objects.has_resumed_objects and not self.outdated.is_flushing:
+            self.write([*self._joined.objects.scopes.resumed.values()])
+        elif not is_clean(self):
+            self.flusher.flush_changes(objects)
+        else:
+            super().flush(objects)
+
+    def write(self, entities: Sequence[Any]) -> list[Any]:
+        """Attach and flush objects, and return the session's object for each, with its generated values."""
+        scopes = self._joined.objects.scopes
+        for state in map(instance_state, entities) if scopes.resumed else ():
+            scopes.resumed.pop(state, None)
+        related = [LoadedRelationships(entity) for entity in entities]
+        inserted = {state for state in map(instance_state, entities) if state.key is None}
+        copies, stored = self._attach(entities)
+        own_of = {id(copy): own for copy, own in copies}
+        joined = [own_of.get(id(entity), entity) for entity in entities]
+        self.flusher.flush_with(joined)
+        writing.load_generated(self, [entity for entity in joined if entity in self], inserted)
+        for entity in joined:
+            self.json_tracker.note(entity)
+        if stored and self._joined.objects.is_callers:
+            self.outdated.add(stored)
+        for copy, own in copies:
+            writing.show_stored(copy, own)
+            scopes.resumed.pop(instance_state(copy), None)
+            scopes.follow(instance_state(copy))
+        for loaded in related:
+            if loaded.entity in self and (untrue := loaded.find_untrue()):
+                self.expire(loaded.entity, [relationship.key for relationship in untrue])
+        return joined
+
+    def _attach(self, entities: Sequence[Any]) -> writing.Attached:
+        if all(instance_state(entity).persistent for entity in entities):
+            return [], []
+        # A listener may edit a parent, which must then be in the session.
+        is_plain_call = not self._joined.objects.is_callers and not any(self._joined.pool.sessions.by_call[WRITES])
+        with self.no_autoflush:
+            return writing.attach(self, self._joined.objects.scopes, entities, skips_parents=is_plain_call)
+
+    def merge[T](self, instance: T, *, load: bool = True, **options: Any) -> T:
+        """Merge an object. Without `load`, SQLAlchemy replaces its JSON values without a public event."""
+        state = instance_state(instance)
+        given: list[Any] = [state, *(member for _, _, member, _ in state.mapper.cascade_iterator("merge", state))]
+        if load and self.outdated.columns:  # The changes must be relative to the current rows.
+            keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)
+            self._renew({instance_state(known) for known in map(self.identity_map.get, keys) if known is not None})
+        for member in given if self._joined.objects.is_attempt else ():  # The merged objects share their JSON values.
+            self._joined.objects.scopes.note_edit(member)
+        merged = super().merge(instance, load=load, **options)
+        if not load:
+            state = instance_state(merged)
+            for entity, *_ in [(merged,), *state.mapper.cascade_iterator("merge", state)]:
+                if not any(self.json_tracker.changed_in_place([entity])):
+                    self.session_rows.note_stored(entity)
+        return merged
+
+    def delete(self, instance: object, *args: Any, **kwargs: Any) -> Any:
+        """Mark an object as deleted, without cascading to the children that have left it since the last commit."""
+        self._prepare_deletion([instance])
+        return super().delete(instance, *args, **kwargs)  # The application's class may take further arguments.
+
+    def delete_all(self, instances: Iterable[object], *args: Any, **kwargs: Any) -> Any:
+        """Like `delete`, which SQLAlchemy's method does not call."""
+        instances = list(instances)
+        self._prepare_deletion(instances)
+        return super().delete_all(instances, *args, **kwargs)
+
+    def _prepare_deletion(self, entities: list[Any]) -> None:
+        mapped = [entity for entity in entities if hasattr(entity, STATE)]
+        if outside := [state for state in map(instance_state, mapped) if state.detached and not state.was_deleted]:
+            self.add_all(state.obj() for state in outside)
+            self.outdated.unload_cascades((state.obj() for state in outside), only_outdated=False)
+        if self.outdated.relationships:
+            if any(state.modified for state in list_cascade({*map(instance_state, mapped)})):
+                self.flusher.autoflush_with(())  # The caller may have moved a child.
+            self.outdated.unload_cascades(mapped, only_outdated=True)
+
+    def bulk_insert_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
+        """Check the rows and insert them. SQLAlchemy has no event for this method."""
+        rows = list(mappings)
+        check_bulk_labels(mapper, rows)
+        super().bulk_insert_mappings(mapper, rows, *args, **kwargs)
+
+    def bulk_update_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]]) -> None:
+        """Check the rows and update them. SQLAlchemy has no event for this method."""
+        rows = list(mappings)
+        check_bulk_labels(mapper, rows)
+        super().bulk_update_mappings(mapper, rows)
+
+    def commit(self) -> None:
+        """Commit the whole unit of work, including changes made through repositories."""
+        self._joined.commits.check_allowed(by_session=True)
+        call_back((self._commit_unit or partial(commit, self._joined))())
+
+    def rollback(self) -> None:
+        """Roll back the whole unit of work, including changes made through repositories."""
+        self._joined.savepoints.check_none_open()
+        call_back(self._joined.rollback())  # type: ignore[func-returns-value, unused-ignore]
+
+    def note_attached(self, entity: Any) -> None:
+        """Record a detached object that joins the session."""
+        self.json_tracker.note(entity)
+        self._joined.objects.scopes.followed.pop(
+            instance_state(entity), None
+        )  # After `expunge`, no edit may be stored.
+
+    def note_joining(self, state: InstanceState[Any]) -> None:
+        watch_edits(state.mapper)
+        self._joined.objects.scopes.note_joining(state, is_inserted=state.key is None)
+
+    def note_deleted(self, state: _State) -> None:
+        self._joined.objects.scopes.on_rollback(partial(undelete, state))
+
+    def get_bind(self, *arguments: Any, clause: Any = None, **keywords: Any) -> sqlalchemy.Connection:
+        """Return the unit of work's connection, or an `OfflineEngine` if an asyncio caller cannot wait for it.
+
+        SQLAlchemy calls this method before each statement.
+        """
+        if clause is not None and clause.is_dml:
+            self._joined.options.check_writable()
+        if self._joined.pool.sessions.may_choose_bind:
+            self._check_bind(super().get_bind(*arguments, clause=clause, **keywords))
+        # `AsyncSession.get_bind` always passes `bind`. A lazy load would begin a transaction before it fails.
+        return self._connect(needs_await=clause is not None and "bind" not in keywords)
+
+    def _connect(self, *, needs_await: bool = False) -> sqlalchemy.Connection:
+        try:
+            connection = call_back(self._joined.perform(self._joined.share))
+        except MissingGreenlet:  # Under asyncio, callers ask for the dialect without `await`.
+            if needs_await:
+                raise
+            return cast("sqlalchemy.Connection", self._joined.pool.offline_engine)
+        self._joined.connection.is_flushing = self.outdated.is_flushing
+        if self._joined.savepoints.on_bind is not None:
+            self._joined.savepoints.on_bind(self)
+        if (nested := self.get_nested_transaction()) is not None:
+            self.nested_transactions.note_connection(nested)
+        return connection
+
+
+event.listen(AsyncJoinedSession, "before_attach", AsyncJoinedSession.note_joining, raw=True)
+event.listen(AsyncJoinedSession, "detached_to_persistent", AsyncJoinedSession.note_attached)
+event.listen(AsyncJoinedSession, "persistent_to_deleted", AsyncJoinedSession.note_deleted, raw=True)
+
+
+@event.listens_for(AsyncJoinedSession, "loaded_as_persistent", raw=True)
+def _after_load(session: AsyncJoinedSession, state: _State) -> None:
+    session.session_rows.note_loaded(state)
+
+
+@event.listens_for(AsyncJoinedSession, "pending_to_persistent")
+def _after_insert(session: AsyncJoinedSession, entity: Any) -> None:
+    session.session_rows.note_stored(entity)
+
+
+@event.listens_for(AsyncJoinedSession, "deleted_to_persistent")
+def _after_undelete(session: AsyncJoinedSession, entity: Any) -> None:
+    session.lifecycle.note_undeleted(entity)
+
+
+@event.listens_for(AsyncJoinedSession, "after_flush")
+def _after_flush(session: AsyncJoinedSession, _context: object) -> None:
+    session.flusher.note_flush()
+
+
+@event.listens_for(AsyncJoinedSession, "after_commit", insert=True)
+def _after_commit(session: AsyncJoinedSession) -> None:
+    session.lifecycle.note_commit()
+
+
+@event.listens_for(AsyncJoinedSession, "after_rollback")
+def _after_rollback(session: AsyncJoinedSession) -> None:
+    session.lifecycle.note_rollback()
+
+
+@event.listens_for(AsyncJoinedSession, "after_transaction_end")
+def _after_transaction_end(session: AsyncJoinedSession, ended: SessionTransaction) -> None:
+    session.nested_transactions.note_end(ended)
