@@ -104,7 +104,7 @@ def check_added_columns(table, added):
         if column.name in added
     }
     for name in added | attributes:
-        assert name.startswith(("mesh_", "withheld_mesh_")), (
+        assert name.startswith("mesh_"), (
             f"rename {table}.{name} to mesh_{name}, because an application's subclass may already use that name"
         )
 
@@ -141,7 +141,7 @@ def test_migrations_restores_and_repairs_create_the_same_triggers(mesh_storage_u
 def test_exported_columns_have_a_supported_type_and_an_option(kind, model):
     options = f"{model.__name__.upper()}_OPTIONS"
     for name, column in ATTRIBUTES[kind].items():
-        exclude = f"give {model.__name__}.{name} info=NOT_EXPORTED"
+        exclude = f"leave {model.__name__}.{name} unmapped"
         assert not model.__mapper__.attrs[name].deferred, exclude
         assert column.kind in (str, bool, int, Decimal), f"{exclude}, or convert it in mesh_storage/topology/columns.py"
     assert ATTRIBUTES[kind].keys() - {"name", "allow_join", "bidirectional"} == {*getattr(arguments, options)}, (

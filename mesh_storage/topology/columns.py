@@ -201,8 +201,7 @@ def _attributes(model: Any, *first: str) -> dict[str, Column]:
     exported = [
         name
         for name, column in columns.items()
-        if column in LIBRARY_OBJECTS and not column.info.get("not_exported")
-        if not column.primary_key and column.name not in _NOT_ATTRIBUTES
+        if column in LIBRARY_OBJECTS and not column.primary_key and column.name not in _NOT_ATTRIBUTES
     ]
     return {name: _column(name, columns[name]) for name in (*first, *exported)}
 

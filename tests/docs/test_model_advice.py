@@ -1,6 +1,5 @@
 """Each limit that the manual states for models exists, and its advice avoids it."""
 
-import copy
 import re
 from decimal import Decimal
 from enum import Enum
@@ -10,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import MACADDR
 from sqlalchemy.ext.orderinglist import ordering_list
-from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
+from sqlalchemy.orm import DeclarativeBase, mapped_column, relationship
 from sqlalchemy.orm.attributes import flag_modified
 
 from mesh_storage import (
@@ -249,22 +248,6 @@ def test_earlier_copy_of_a_mesh_is_overwritten_without_its_version(storage):
     office.version = None
     storage.meshes.put(office)
     assert storage.meshes.get(office.id).description == "Second floor"
-
-
-def copy_columns(mesh):
-    return Mesh(**{mapped.key: getattr(mesh, mapped.key) for mapped in sa.inspect(Mesh).column_attrs})
-
-
-@pytest.mark.parametrize("duplicate", [copy.copy, copy_columns])
-def test_merged_mesh_keeps_its_join_key(storage, duplicate):
-    key = storage.meshes.add(Mesh(name="office", allow_join=True)).id
-    storage.meshes.set_join_key(key, "secret")
-    mesh = duplicate(storage.meshes.get(key))
-    storage.meshes.delete(key)
-    with storage.begin() as uow, Session(uow.session.connection()) as session:
-        session.merge(mesh)
-        session.flush()
-    assert (storage.meshes.admits(key, "secret"), storage.meshes.admits(key)) == (True, False)
 
 
 def test_numeric_rejects_a_fraction_only_with_a_scale(storage, define):

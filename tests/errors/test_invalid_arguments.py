@@ -83,7 +83,6 @@ OF_REPOSITORIES = [
     # Meshes, nodes and routes
     Refusal("meshes", "add update", "entity", NO_ENTITIES, "Mesh"),
     Refusal("meshes", "add_many", "entities", [[each] for each in NO_ENTITIES], "Mesh"),
-    Refusal("meshes", "add", "entity", [Mesh(name="m", allow_join=True, join_key_hash="secret")], "Mesh.join_key_hash"),
     Refusal("meshes", "add", "entity", [Mesh(name="m", description="\ud800")], "Mesh.description"),
     Refusal("meshes", "set_join_key", "key", ["", "\0", "\ud800", 5, b"secret"]),
     Refusal("meshes nodes", "get_by_name", "name", NO_KEYS),

@@ -6,10 +6,10 @@ import copy
 import pickle
 
 import pytest
-from sqlalchemy import select, text
-from sqlalchemy.orm import Mapped, mapped_column, undefer
+from sqlalchemy import text
+from sqlalchemy.orm import Mapped, mapped_column
 
-from mesh_storage import ConflictError, InvalidInputError, Mesh, Route
+from mesh_storage import ConflictError, Mesh, Route
 from tests.support.helpers import node
 
 
@@ -42,12 +42,9 @@ def test_join_key_hash_is_absent_from_vars_and_pickles(uow, model):
     stored = uow.session.scalar(text("SELECT mesh_join_key_hash FROM mesh"))
     read = [repository.get(key), repository.get_by_name("acme"), *repository.page().items, *repository.stream()]
     read += [repository.put(model(id=key, name="acme")), copy.copy(read[0])]
-    assert {each.join_key_hash for each in read} == {stored}
     for each in [*read, uow.session.get(model, key)]:
         assert stored not in repr(vars(each))
         assert stored.encode() not in pickle.dumps(each)
-    uow.session.expunge_all()
-    assert uow.session.scalars(select(model).options(undefer(model.join_key_hash))).one().join_key_hash == stored
 
 
 @pytest.mark.parametrize("model", [Mesh, Tenant, Reseller])
@@ -61,8 +58,8 @@ def test_mesh_update_after_set_join_key_succeeds_and_keeps_new_key(uow, model):
     assert (repository.admits(mesh.id, "s3cret"), repository.admits(mesh.id, "wrong")) == (True, False)
     with pytest.raises(ConflictError):
         repository.update(stale)
-    with pytest.raises(InvalidInputError, match="set_join_key"):
-        repository.add(model(name="other", join_key_hash="plain text"))
+    with pytest.raises(AttributeError, match="set_join_key"):
+        mesh.join_key_hash = None
 
 
 def test_route_subclass_repository_has_between_and_for_node(uow):

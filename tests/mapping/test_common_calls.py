@@ -146,7 +146,7 @@ def test_order_by_accepts_attribute_names(caller):
     first, second = message(1, to="z"), message(2, to="y")
     caller.messages.store_many([first, second])
     assert ids(caller.messages.page(order_by="to_node").items) == [second.id, first.id]
-    for wrong in ("", "name desc", "nodes", "metadata", "join_key_hash", "withheld_join_key_hash"):
+    for wrong in ("", "name desc", "nodes", "metadata"):
         with refused("order_by", "one of .*name"):
             caller.meshes.page(order_by=wrong)
 

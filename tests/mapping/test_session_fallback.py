@@ -245,7 +245,6 @@ def test_library_model_listeners_run_and_join_key_hash_stays_hidden(uow):
         uow.meshes.set_join_key(mesh.id, "s3cret")
         mesh.description = "changed"
         for each in (uow.meshes.update(mesh), uow.meshes.get_by_name("m"), uow.meshes.put(Mesh(id=mesh.id, name="m"))):
-            assert each.join_key_hash.startswith("scrypt")
             assert b"scrypt" not in pickle.dumps(each) + repr(vars(each)).encode()
         assert (uow.meshes.admits(mesh.id, "s3cret"), uow.meshes.admits(mesh.id, "wrong")) == (True, False)
         a, b = uow.nodes.add_many([node("a"), node("b")])
@@ -474,15 +473,6 @@ def test_add_many_accepts_two_copies_of_same_related_object(storage, uow):
     key = customers.add(Customer()).id
     added = uow.repository(Invoice).add_many([Invoice(customer=customers.get(key)) for _ in range(2)])
     assert [each.customer_id for each in added] == [key, key]
-
-
-def test_updating_session_mesh_keeps_join_key_hash_hidden(uow):
-    key = uow.meshes.add(Mesh(name="m")).id
-    uow.meshes.set_join_key(key, "s3cret")
-    held = uow.session.get(Mesh, key)
-    held.name = "renamed"
-    with listening(Mesh, "before_update", lambda *_: None):
-        assert "scrypt" not in repr(vars(uow.meshes.update(held)))
 
 
 def test_updating_node_with_deferred_column_keeps_that_column(uow):

@@ -17,12 +17,10 @@ import sqlalchemy
 from fastapi.encoders import jsonable_encoder
 from pydantic import BaseModel, ConfigDict
 from sqlalchemy import DateTime, event, inspect, select
-from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import undefer, validates
-from sqlalchemy.orm.exc import DetachedInstanceError
+from sqlalchemy.orm import validates
 
 from mesh_storage import LogEntry, Mesh, MeshStorage, Node, StateEntry, UnitOfWork
-from mesh_storage.models.inspection import attribute_names, deferred_names, table_of
+from mesh_storage.models.inspection import attribute_names, table_of
 from tests.models.conftest import Alert, Gateway, node, store_one_of_each
 from tests.support.helpers import columns_of
 
@@ -122,41 +120,9 @@ def test_pydantic_and_fastapi_serialize_mapped_attributes_without_join_key_hash(
     shown = Shown.model_validate(stored)
     assert (shown.id, shown.name, shown.created) == (stored.id, "node-a", stored.created)
     assert list(jsonable_encoder(stored)) == list(attribute_names(Node))
-    visible = [name for name in attribute_names(Mesh) if name not in deferred_names(Mesh)]
     for each in (mesh, found):
-        assert sorted(jsonable_encoder(each)) == sorted(visible)
+        assert sorted(jsonable_encoder(each)) == sorted(attribute_names(Mesh))
         assert "scrypt" not in repr(each) + repr(vars(each)) + pickle.dumps(each).decode("latin-1")
-
-
-def test_join_key_hash_is_available_only_on_explicit_access(storage: MeshStorage) -> None:
-    with storage.begin() as uow:
-        mesh = uow.meshes.add(Mesh(name="main"))
-        uow.meshes.set_join_key(mesh.id, "secret")
-        read = uow.meshes.get(mesh.id)
-    assert str(read.join_key_hash).startswith("scrypt$")
-    assert copy.copy(read).join_key_hash == read.join_key_hash
-    with pytest.raises(DetachedInstanceError):  # Returning None instead would let any node join a copy of the mesh.
-        str(pickle.loads(pickle.dumps(read)).join_key_hash)  # noqa: S301 - trusted data
-    with storage.begin(read_only=True) as uow:
-        found = uow.session.scalars(select(Mesh)).one()
-        with pytest.raises(InvalidRequestError, match="raiseload"):
-            str(found.join_key_hash)
-        asked = uow.session.scalars(
-            select(Mesh).options(undefer(Mesh.join_key_hash)).execution_options(populate_existing=True)
-        ).one()
-        assert str(asked.join_key_hash).startswith("scrypt$")
-    with storage.begin() as uow:
-        mapped = {each.key: getattr(read, each.key) for each in inspect(Mesh).column_attrs}
-        given = {name: value for name, value in mapped.items() if name not in ("id", "version")}
-        copied = Mesh(**{**given, "name": "by what is mapped", "allow_join": True})
-        uow.session.add(copied)
-        uow.session.flush()
-        assert not uow.meshes.admits(copied.id, "anything")
-    with storage.begin() as uow:
-        assert asked.join_key_hash == read.join_key_hash
-        copied = Mesh(name="copy", allow_join=True, join_key_hash=read.join_key_hash)
-        assert "join_key_hash" not in vars(uow.meshes.add(copied))
-        assert [uow.meshes.admits(copied.id, key) for key in ("secret", "other")] == [True, False]
 
 
 def test_model_instance_dict_contains_only_mapped_attributes_and_the_state(uow: UnitOfWork) -> None:
@@ -164,7 +130,7 @@ def test_model_instance_dict_contains_only_mapped_attributes_and_the_state(uow: 
     returned = store_one_of_each(uow)
     read = [uow.nodes.get(returned[0].id), *uow.nodes.page().items, *uow.nodes.stream(), uow.consensus_log.get(1)]
     for entity in (*returned, *read):
-        assert columns_of(entity).keys() == {*attribute_names(type(entity))} - deferred_names(type(entity))
+        assert columns_of(entity).keys() == {*attribute_names(type(entity))}
 
 
 @pytest.mark.parametrize("touched", [False, True])
@@ -281,12 +247,6 @@ def test_repr_of_expired_object_shows_primary_key(storage: MeshStorage) -> None:
         uow.session.add(stored)
         uow.session.expire(stored)
         assert repr(stored) == f"Node(id={key!r})"
-
-
-def test_hidden_attribute_can_be_deleted() -> None:
-    mesh = Mesh(name="mesh", join_key_hash="hash")
-    del mesh.join_key_hash
-    assert mesh.join_key_hash is None
 
 
 @pytest.mark.parametrize("protocol", [0, pickle.HIGHEST_PROTOCOL])

@@ -9,7 +9,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm.exc import StaleDataError
 
-from mesh_storage import InvalidInputError, MeshStorage
+from mesh_storage import MeshStorage
 from mesh_storage.aio import AsyncMeshStorage
 from mesh_storage.models.inspection import public_name
 from tests.support.helpers import listening
@@ -23,15 +23,11 @@ class TwinBase(orm.DeclarativeBase):
 def build_twin(model):
     mapper = sa.inspect(model)
     table = model.__table__.to_metadata(TwinBase.metadata)
-    body = {
-        public_name(mapped.key): orm.column_property(
-            table.c[mapped.columns[0].name], deferred=mapped.deferred, raiseload=mapped.raiseload
-        )
-        for mapped in mapper.column_attrs
-    }
+    body = {public_name(mapped.key): table.c[mapped.columns[0].name] for mapped in mapper.column_attrs}
     options = {"eager_defaults": True}
     if mapper.version_id_col is not None:
         options |= {"version_id_col": table.c.version, "version_id_generator": False}
+    options["include_properties"] = [*body.values()]
     return type(f"Twin{model.__name__}", (TwinBase,), {"__table__": table, "__mapper_args__": options, **body})
 
 
@@ -203,47 +199,26 @@ ORIGINS = [
     "rolled back after a flush",
     "rolled back after add",
 ]
-HIDDEN = "Repositories hide a mesh's `join_key_hash`"
 INSTANT_DEFAULTS = "An id or a column default that an `init` listener sets has no history"
 
 
-def explain(origin, use, subject, name, *, is_own_session):
-    """Return the intended difference that a differing fact belongs to, if any."""
-    is_hidden = name == "join_key_hash" and origin in ("read by a repository", "rolled back after add")
-    if is_hidden and (subject.startswith("history") or (subject == "row" and use is bulk_save)):
-        return HIDDEN
-    if name == "join_key_hash" and (use, subject) == (replace, "row") and is_own_session:
-        return HIDDEN  # SQLAlchemy would keep the deleted row's key.
-    if name == "join_key_hash" and (use, subject) == (edit, "history after") and not is_own_session:
-        return HIDDEN
-    return None
-
-
 @each_model
-def test_model_differs_from_its_twin_only_as_intended(request, storage, run, model):
+def test_model_behaves_like_its_twin(storage, run, model):
     def observe(cls, origin, use):
         trial = Trial(model, cls)
         entity = trial.obtain(storage, origin)
         return run(lambda session: trial.observe(session, entity, use))
 
-    is_own_session = "uow" not in request.node.callspec.params["run"]
-    has_hidden = any(mapped.deferred for mapped in sa.inspect(model).column_attrs)
-    unintended = []
-    explanations = set()
+    differences = []
     for origin in ORIGINS:
         for use in USES:
-            if has_hidden and (origin, use) == ("read by a repository", deep_copy):
-                with pytest.raises(InvalidInputError, match="join key"):
-                    observe(model, origin, use)
-                continue
             ours, twin = (observe(cls, origin, use) for cls in (model, TWINS[model]))
-            for fact in (fact for fact in ours | twin if ours.get(fact) != twin.get(fact)):
-                if explanation := explain(origin, use, *fact, is_own_session=is_own_session):
-                    explanations.add(explanation)
-                else:
-                    unintended.append(f"{origin}, {use.__name__}, {fact}: {ours.get(fact)} != {twin.get(fact)}")
-    assert not unintended, "\n".join(unintended)
-    assert (HIDDEN in explanations) == has_hidden
+            differences += (
+                f"{origin}, {use.__name__}, {fact}: {ours.get(fact)} != {twin.get(fact)}"
+                for fact in ours | twin
+                if ours.get(fact) != twin.get(fact)
+            )
+    assert not differences, "\n".join(differences)
 
 
 @each_model

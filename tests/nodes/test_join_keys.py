@@ -1,20 +1,28 @@
-"""The copy of a mesh has its join key, or is refused."""
+"""Only `set_join_key` and `admits` touch the hash of a join key. test_meshes.py tests their results."""
 
 import copy
+import logging
 import pickle
-from contextlib import nullcontext, suppress
 
 import pytest
-from sqlalchemy.orm import Session, make_transient
+import sqlalchemy as sa
+from sqlalchemy.orm import Session, make_transient, with_loader_criteria
 
-from mesh_storage import AlreadyExistsError, ConflictError, Mesh, MeshStorage, Node
-from tests.support.helpers import listening, refused, undone
+from mesh_storage import (
+    ConfigurationError,
+    ConflictError,
+    Mesh,
+    MeshStorage,
+    MeshStorageError,
+    Node,
+    NotFoundError,
+    backup,
+)
+from tests.support import both_apis
+from tests.support.helpers import executed, listening, refused, undone
+from tests.support.schema_helpers import server
 
-
-@pytest.fixture(autouse=True, params=["fast path", "Session"])
-def path(request):
-    with listening("before_insert", lambda *_: None, Mesh) if request.param == "Session" else nullcontext():
-        yield
+storage = both_apis.storage
 
 
 @pytest.fixture(scope="module")
@@ -40,104 +48,164 @@ def admitted(storage, mesh):
     return [key for key in ("secret", "a guess", None) if storage.meshes.admits(mesh.id, key)]
 
 
-def test_add_that_run_retries_keeps_the_join_key(storage, office):
-    branch = Mesh(name="branch", allow_join=True, join_key_hash=office.join_key_hash)
-    conflicts = [ConflictError("a forced conflict", retryable=True)]
-
-    def work(uow):
-        uow.meshes.add(branch)
-        if conflicts:
-            raise conflicts.pop()
-
-    storage.run(work)
-    assert admitted(storage, branch) == ["secret"]
+def test_attribute_raises_and_names_the_remedy():
+    mesh = Mesh(name="office")
+    with pytest.raises(AttributeError, match="set_join_key"):
+        mesh.join_key_hash = None
+    for owner in (mesh, Mesh):
+        with pytest.raises(AttributeError, match="set_join_key"):
+            str(owner.join_key_hash)
+    with pytest.raises(TypeError, match="join_key_hash"):
+        Mesh(name="office", join_key_hash=None)
 
 
-def test_clone_keeps_the_join_key(storage, office):
-    make_transient(office)
-    office.id, office.name = f"mesh_{1:026}", "clone"
-    assert admitted(storage, storage.meshes.add(office)) == ["secret"]
+@pytest.mark.parametrize("name", ["join_key_hash", "mesh_join_key_hash"])
+def test_name_from_a_client_cannot_sort_by_the_hash_or_assign_it(storage, office, name):
+    for order in (name, sa.desc(name)):
+        with refused("order_by"):
+            storage.meshes.page(order_by=order)
+    with refused("values"):
+        storage.meshes.update_many(Mesh.id == office.id, values={name: None})
 
 
-def test_hash_stays_hidden_after_a_failed_add(storage, office):
-    with pytest.raises(AlreadyExistsError):
-        storage.meshes.add(office)
-    assert office.join_key_hash not in vars(office).values()
-    assert office.join_key_hash.encode() not in pickle.dumps(office)
+def test_audit_listener_does_not_see_the_hash(storage, office):
+    seen = []
+
+    def audit(session, *_):
+        for mesh in session:
+            seen.extend((attribute.key, attribute.history) for attribute in sa.inspect(mesh).attrs)
+            seen.append(dict(vars(mesh)))
+
+    def audit_statement(execution):
+        seen.append((str(execution.statement), execution.parameters))
+
+    with (
+        listening("before_flush", audit, Session),
+        listening("do_orm_execute", audit_statement, Session),
+        storage.begin() as uow,
+    ):
+        mesh = uow.meshes.get(office.id)
+        uow.meshes.set_join_key(mesh.id, "a guess")
+        mesh.description = "audited"
+        assert admitted(uow, mesh) == ["a guess"]
+    assert "audited" in repr(seen)
+    assert "scrypt" not in repr(seen)
+    assert "join_key" not in repr(seen)
+
+
+def test_hash_is_absent_from_objects_changes_mirrors_and_logs(storage, office, caplog):
+    caplog.set_level(logging.DEBUG, "mesh_storage")
+    cursor = storage.changes.cursor()
+    storage.meshes.set_join_key(office.id, "a guess")
+    assert admitted(storage, office) == ["a guess"]
+    (change,) = storage.changes.since(cursor, ["meshes"]).changes
+    with storage.mirror("meshes") as mirror:
+        meshes = [storage.meshes.get(office.id), change.entry, *mirror.values()]
+    assert [mesh.name for mesh in meshes] == ["office"] * 3
+    assert b"scrypt" not in pickle.dumps(meshes)
+    assert "mesh_join_key_hash" in caplog.text
+    assert "scrypt" not in repr([*map(vars, caplog.records)])
+
+
+def test_error_of_set_join_key_omits_the_hash(storage, office, raw):
+    raw.execute("ALTER TABLE mesh ADD CONSTRAINT keyless CHECK (mesh_join_key_hash IS NULL) NOT VALID")
+    with pytest.raises(MeshStorageError, match="keyless") as error:
+        storage.meshes.set_join_key(office.id, "a guess")
+    assert "scrypt" not in f"{error.value} {vars(error.value)}"
+
+
+def test_admits_reads_the_flag_and_the_hash_with_one_statement(storage, office):
+    with executed() as statements:
+        assert storage.meshes.admits(office.id, "secret")
+    assert len([statement for statement in statements if "FROM mesh " in statement]) == 1
+
+
+def test_admits_ignores_the_outdated_flag_of_a_held_mesh(storage, office, raw):
+    with storage.begin() as uow:
+        held = uow.meshes.get(office.id)
+        raw.execute("UPDATE mesh SET allow_join = false")
+        assert admitted(uow, held) == []
+
+
+def test_stored_text_that_is_no_hash_admits_nobody(storage, office, raw):
+    raw.execute("UPDATE mesh SET mesh_join_key_hash = 'secret'")
+    assert admitted(storage, office) == []
+
+
+def test_pending_mesh_gets_a_key(storage):
+    with storage.begin() as uow:
+        uow.session.add(mesh := Mesh(id=f"mesh_{1:026}", name="office", allow_join=True))
+        uow.meshes.set_join_key(mesh.id, "secret")
+    assert admitted(storage, mesh) == ["secret"]
+
+
+@pytest.mark.parametrize("is_edited_before", [False, True])
+def test_held_mesh_can_be_edited_after_set_join_key(storage, office, is_edited_before):
+    with storage.begin() as uow:
+        held = uow.meshes.get(office.id)
+        if is_edited_before:
+            held.public_key = "before"
+        uow.meshes.set_join_key(held.id, "a guess")
+        held.description = "after"
+    stored = storage.meshes.get(office.id)
+    assert (stored.description, stored.public_key) == ("after", "before" if is_edited_before else "")
+    assert admitted(storage, office) == ["a guess"]
+
+
+@pytest.mark.xfail(strict=True, reason="a repository's statement renews the version of the object whose row it writes")
+def test_set_join_key_does_not_hide_the_change_of_another_writer(storage, office, raw):
+    with storage.unit_of_work() as uow:
+        held = uow.meshes.get(office.id)
+        raw.execute("UPDATE mesh SET mesh_description = 'theirs'")
+        uow.meshes.set_join_key(held.id, "a guess")
+        held.description = "ours"
+        with pytest.raises(ConflictError):
+            uow.commit()
+
+
+def test_rollback_restores_the_key_and_the_version(storage, office):
+    with storage.begin() as uow:
+        held = uow.meshes.get(office.id)
+        with undone(uow):
+            uow.meshes.set_join_key(held.id, None)
+        uow.meshes.get(office.id).description = "changed"
+    assert admitted(storage, office) == ["secret"]
 
 
 def test_put_of_an_earlier_read_does_not_undo_set_join_key(storage, office):
     storage.meshes.set_join_key(office.id, "a guess")
-    storage.meshes.put(copy.copy(office))
     office.version = None
-    with pytest.raises(ConflictError, match="another join key"):
-        storage.meshes.put(office)
+    office.description = "changed"
+    storage.meshes.put(office)
     assert admitted(storage, office) == ["a guess"]
 
-    office.join_key_hash = office.join_key_hash
-    assert admitted(storage, storage.meshes.put(office)) == ["secret"]
+
+def test_session_filter_hides_a_mesh_from_both_calls(storage, office):
+    def hide_office(execution):
+        execution.statement = execution.statement.options(with_loader_criteria(Mesh, Mesh.name != "office"))
+
+    lobby = storage.meshes.add(Mesh(name="lobby", allow_join=True))
+    with listening("do_orm_execute", hide_office, Session), storage.begin() as uow:
+        for call in (uow.meshes.set_join_key, uow.meshes.admits, storage.meshes.set_join_key, storage.meshes.admits):
+            with pytest.raises(NotFoundError):
+                call(office.id, "a guess")
+        uow.meshes.set_join_key(lobby.id, "secret")
+        assert admitted(uow, lobby) == ["secret"]
+    assert admitted(storage, office) == ["secret"]
 
 
-def test_put_of_an_earlier_read_does_not_revive_a_removed_key(storage, office):
-    storage.meshes.set_join_key(office.id, None)
-    with pytest.raises(ConflictError, match="another join key"):
-        storage.meshes.put(office)
-    assert storage.meshes.get(office.id).join_key_hash is None
-
-
-class AbandonError(Exception):
-    """An error of the application."""
-
-
-@pytest.mark.parametrize("read", ["before", "inside"])
-def test_hash_stays_hidden_after_a_put_is_rolled_back(storage, office, read):
-    hashed = office.join_key_hash
-    with suppress(AbandonError), storage.begin() as uow:
-        mesh = office if read == "before" else uow.meshes.get(office.id)
-        mesh.description = "changed"
-        uow.meshes.put(mesh)
-        raise AbandonError
-    assert hashed not in vars(mesh).values()
-    assert hashed.encode() not in pickle.dumps(mesh)
-
-
-@pytest.mark.parametrize("how", ["cascade", "session.add"])
-def test_retry_keeps_the_join_key_of_a_mesh_that_was_read_back(storage, office, how):
-    branch = Mesh(name="branch", allow_join=True, join_key_hash=office.join_key_hash)
-    node = Node(name="gw", ip_address="10.0.0.1", mesh=branch) if how == "cascade" else None
-    conflicts = [ConflictError("a forced conflict", retryable=True)]
-
-    def work(uow):
-        uow.nodes.add(node) if node else uow.session.add(branch)
-        uow.meshes.get_by_name("branch")
-        if conflicts:
-            raise conflicts.pop()
-
-    storage.run(work)
-    assert admitted(storage, storage.meshes.get_by_name("branch")) == ["secret"]
-
-
-def test_mesh_without_a_key_is_copied(storage, other):
-    storage.meshes.add(Mesh(name="lobby", allow_join=True))
-    closed = storage.meshes.add(Mesh(name="closed"))
-    other.meshes.put(storage.meshes.get_by_name("lobby"))
-    other.meshes.add(read_without_hash(storage, closed.id, "session"))
-    assert other.meshes.count() == 2
-
-
-SOURCES = ["session", "clone", "deep copy", "pickle"]
-
-
-def read_without_hash(storage, mesh_id, source):
-    if source == "deep copy":
-        return copy.deepcopy(storage.meshes.get(mesh_id))
-    if source == "pickle":
-        return pickle.loads(pickle.dumps(storage.meshes.get(mesh_id)))  # noqa: S301 - trusted data
-    with storage.begin() as uow:
-        mesh = uow.session.get(Mesh, mesh_id)
-    if source == "clone":
-        make_transient(mesh)
-    return mesh
+@pytest.mark.parametrize("open_storage", ["sync"], indirect=True)  # Only this side has the service's role.
+@pytest.mark.parametrize("readable", [False, True])
+def test_row_security_applies_to_both_calls(storage, office, raw, readable):
+    raw.execute("ALTER TABLE mesh ENABLE ROW LEVEL SECURITY")
+    raw.execute(f"CREATE POLICY reading ON mesh FOR SELECT USING ({readable})")
+    with pytest.raises(NotFoundError):
+        storage.meshes.set_join_key(office.id, "a guess")
+    if readable:
+        assert admitted(storage, office) == ["secret"]
+    else:
+        with pytest.raises(NotFoundError):
+            storage.meshes.admits(office.id, "secret")
 
 
 def clone(mesh):
@@ -145,132 +213,30 @@ def clone(mesh):
     return mesh
 
 
-def write_in_own_session(uow, write):
-    with Session(uow.session.connection(), join_transaction_mode="create_savepoint", expire_on_commit=False) as session:
-        write(session)
-        session.commit()
-
-
 WRITES = {
     "add": lambda uow, mesh: uow.meshes.add(mesh),
     "put": lambda uow, mesh: uow.meshes.put(mesh),
-    "repository": lambda uow, mesh: uow.repository(Mesh).add_many([Mesh(name="lobby"), mesh]),
+    "deep copy": lambda uow, mesh: uow.meshes.add(copy.deepcopy(mesh)),
     "cascade": lambda uow, mesh: uow.nodes.add(Node(name="gw", ip_address="::1", mesh=clone(mesh))),
     "session.add": lambda uow, mesh: uow.session.add(clone(mesh)),
     "session.merge": lambda uow, mesh: uow.session.merge(mesh),
-    "own add": lambda uow, mesh: write_in_own_session(uow, lambda session: session.add(clone(mesh))),
-    "own merge": lambda uow, mesh: write_in_own_session(uow, lambda session: session.merge(mesh)),
 }
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_copy_keeps_a_join_key_that_was_read(other, office, write):
+def test_copy_makes_admits_raise_until_it_gets_a_key(other, office, write):
     with other.begin() as uow:
         WRITES[write](uow, office)
-    assert admitted(other, office) == ["secret"]
-    assert office.join_key_hash not in vars(office).values()
-
-
-@pytest.mark.parametrize("write", WRITES)
-def test_copy_of_a_mesh_that_was_read_without_its_key_is_refused(storage, other, office, write):
-    for source in SOURCES:
-        with refused("Mesh.join_key_hash", "meshes.get"), other.begin() as uow:
-            WRITES[write](uow, read_without_hash(storage, office.id, source))
-    assert other.meshes.count() == 0
-
-
-def test_refused_merge_leaves_nothing_to_commit(storage, other, office):
-    with other.begin() as uow, refused("Mesh.join_key_hash"):
-        uow.session.merge(read_without_hash(storage, office.id, "session"))
-    assert other.meshes.count() == 0
-
-
-def test_copy_with_an_assigned_hash_of_none_has_no_key(storage, other, office):
-    mesh = read_without_hash(storage, office.id, "session")
-    mesh.join_key_hash = None
-    assert other.meshes.add(mesh).join_key_hash is None
-
-
-def test_own_session_adds_an_open_mesh_again_after_a_rollback(storage):
-    mesh = Mesh(name="lobby", allow_join=True)
-    with storage.begin() as uow, Session(uow.session.connection()) as session:
-        with suppress(AbandonError), session.begin_nested():
-            session.add(mesh)
-            session.flush()
-            raise AbandonError
-        session.add(mesh)
-        session.flush()
-    assert storage.meshes.count() == 1
-
-
-@pytest.mark.parametrize("first_key", [None, "a guess"])
-def test_put_over_an_earlier_copy_replaces_its_key(storage, other, first_key):
-    mesh = storage.meshes.add(Mesh(name="office", allow_join=True))
-    storage.meshes.set_join_key(mesh.id, first_key)
-    other.meshes.put(storage.meshes.get(mesh.id))
-    storage.meshes.set_join_key(mesh.id, "secret")
-    with refused("Mesh.join_key_hash"):
-        other.meshes.put(read_without_hash(storage, mesh.id, "session"))
-    with pytest.raises(ConflictError, match="version"):
-        other.meshes.put(storage.meshes.get(mesh.id))
-    mesh = storage.meshes.get(mesh.id)
-    mesh.version = None
-    other.meshes.put(mesh)
-    assert admitted(other, mesh) == ["secret"]
-    assert mesh.join_key_hash not in vars(mesh).values()
-
-
-def test_put_over_a_mesh_of_the_same_name_gives_it_the_key(other, office):
-    namesake = other.meshes.add(Mesh(name="office"))
-    other.meshes.put(office, by=[Mesh.name])
-    assert admitted(other, namesake) == ["secret"]
-
-
-def test_mesh_without_its_hash_returns_to_its_row(storage, office):
-    for source in SOURCES:
-        mesh = read_without_hash(storage, office.id, source)
-        mesh.description = source
-        storage.meshes.put(mesh)
-        assert storage.meshes.get(office.id).description == source
-    assert admitted(storage, office) == ["secret"]
-
-
-def test_put_that_was_rejected_or_rolled_back_keeps_the_hash(other, office):
-    with other.begin() as uow:
-        with undone(uow):
-            uow.meshes.put(Mesh(id=office.id, name="office"))
-            with pytest.raises(ConflictError):
-                uow.meshes.put(office)
-        with undone(uow):
-            uow.meshes.put(office)
-        uow.meshes.put(office)
+    with pytest.raises(ConfigurationError, match="set_join_key"):
+        other.meshes.admits(office.id, "secret")
+    other.meshes.set_join_key(office.id, "secret")
     assert admitted(other, office) == ["secret"]
 
 
-def test_mesh_shows_the_key_that_was_set_last(storage, other, office):
-    storage.meshes.set_join_key(office.id, "a guess")
-    with storage.begin() as uow:
-        mesh = uow.meshes.get(office.id)
-        uow.meshes.set_join_key(mesh.id, "secret")
-        with undone(uow):
-            uow.meshes.set_join_key(mesh.id, None)
-    assert mesh.join_key_hash not in vars(mesh).values()
-    assert admitted(other, other.meshes.add(mesh)) == ["secret"]
-
-
-def test_retried_add_of_all_mapped_columns_keeps_the_join_key(other, office):
-    mesh = Mesh(**{mapped.key: getattr(office, mapped.key) for mapped in Mesh.__mapper__.column_attrs})
-    with other.begin() as uow:
-        with undone(uow):
-            uow.meshes.add(mesh)
-        uow.meshes.add(mesh)
-    assert admitted(other, mesh) == ["secret"]
-
-
-def test_clone_that_a_flush_listener_adds_keeps_the_join_key(other, office):
-    make_transient(office)
-    with other.begin() as uow, listening("before_flush", lambda session, *_: session.add(office), uow.session):
-        uow.session.add(Mesh(name="lobby"))
-        uow.session.flush()
-    assert office.join_key_hash not in vars(office).values()
-    assert admitted(other, office) == ["secret"]
+@pytest.mark.heavy
+def test_backup_keeps_the_key(mesh_storage_url, mesh_storage_databases, office, tmp_path):
+    backup.backup(server(mesh_storage_url), tmp_path / "backup")
+    with mesh_storage_databases.fresh(with_schema=False) as url:
+        backup.restore(server(url), tmp_path / "backup")
+        with MeshStorage.open(url) as restored:
+            assert admitted(restored, office) == ["secret"]

@@ -41,7 +41,6 @@ def _build_value(model, name, column, variant):
         "source_node_id": f"node_{10 + variant:026}",
         "target_node_id": f"node_{13 + variant:026}",
         "status": ("STATUS_ACTIVE", "STATUS_INACTIVE", "STATUS_PENDING")[variant],
-        "join_key_hash": f"scrypt$16384$8$1${variant:032}${variant:0128}",
     }
     if name in by_name:
         return by_name[name]

@@ -250,14 +250,6 @@ def test_concurrent_direct_updates_may_share_an_unchanged_parent(mesh_storage):
     assert mesh_storage.nodes.count(Node.port == 5) == 2
 
 
-@pytest.mark.parametrize("method", ["put", "update"])
-def test_join_key_hash_of_none_is_stored(storage, method):
-    mesh = storage.meshes.add(Mesh(name="office"))
-    storage.meshes.set_join_key(mesh.id, "correct horse battery")
-    getattr(storage.meshes, method)(Mesh(id=mesh.id, name="office", join_key_hash=None))
-    assert storage.meshes.get(mesh.id).join_key_hash is None
-
-
 def test_conflict_of_a_commit_names_the_table(storage, raw):
     stored = storage.nodes.add(node())
     with pytest.raises(ConflictError, match=r"a row of 'nodes' .* read it"), storage.begin() as uow:

@@ -130,8 +130,7 @@ def test_bulk_writes_keep_the_objects_current(storage, node):
         uow.meshes.set_join_key(mesh.id, "secret")
         assert [uow.meshes.admits(mesh.id, key) for key in ("secret", "wrong")] == [True, False]
     assert storage.nodes.get(node.id).port == 6
-    assert mesh.join_key_hash == storage.meshes.get(mesh.id).join_key_hash
-    assert mesh.join_key_hash not in vars(mesh).values()
+    assert mesh.version == storage.meshes.get(mesh.id).version
 
 
 DELETES = {
