@@ -1,20 +1,12 @@
-"""Alembic and OpenTelemetry have no version cap, so the library must work without their private names."""
+"""OpenTelemetry has no version cap, so the library must work without its private names."""
 
-import io
 import sys
 
 import pytest
-from alembic import command
-from alembic.runtime.environment import EnvironmentContext
-from alembic.runtime.migration import MigrationContext
 from opentelemetry.trace import ProxyTracer
 
-from mesh_storage import MeshStorage, Telemetry, schema
-from mesh_storage._adapters.alembic import get_command
+from mesh_storage import MeshStorage, Telemetry
 from mesh_storage._adapters.opentelemetry import Series
-from mesh_storage.schema import deploy
-from tests.schema.alembic_environment import Environment, engine_of
-from tests.support.schema_helpers import rows
 from tests.telemetry.recorder import Recorder
 from tests.telemetry.test_bulk_recording import export
 from tests.test_dependencies import USED, find_owner
@@ -40,53 +32,6 @@ def hide(monkeypatch):
         return misses
 
     return hide_attribute
-
-
-@pytest.mark.parametrize(
-    ("owner", "name"),
-    [
-        (MigrationContext, "as_sql"),
-        (MigrationContext, "environment_context"),
-        (MigrationContext, "opts"),
-        (EnvironmentContext, "context_opts"),
-        (EnvironmentContext, "_remove_proxy"),
-    ],
-)
-def test_migrations_work_without_alembic_attribute(mesh_storage_databases, tmp_path, hide, owner, name) -> None:
-    def write_script():
-        config = deploy.alembic_config()
-        config.output_buffer = io.StringIO()
-        command.upgrade(config, "head", sql=True)
-        return config.output_buffer.getvalue()
-
-    script = write_script()
-    hide(owner, name)
-    assert write_script() == script
-    environment = Environment(tmp_path)
-    environment.revise()
-    with mesh_storage_databases.fresh(with_schema=False) as url:
-        with engine_of(url).begin() as connection:
-            command.upgrade(environment.config(connection=connection), "head")
-        assert rows(url, "SELECT version_num FROM mesh_revision") == [(schema.head(),)]
-        assert rows(url, "TABLE alembic_version") == [("0001",)]
-        environment.check(url)
-
-
-@pytest.mark.parametrize("name", ["upgrade", "downgrade", "stamp"])
-def test_alembic_command_is_recognized_if_its_callback_is_renamed(tmp_path, name) -> None:
-    config = Environment(tmp_path).config()
-    (tmp_path / "env.py").write_text(
-        "from alembic import context\n"
-        "context.configure(dialect_name='postgresql')\n"
-        "context.config.attributes['migration'] = context.get_context()\n"
-    )
-    getattr(command, name)(config, "head")
-    migration = config.attributes["migration"]
-    callback = migration.opts["fn"]
-    callback.__qualname__ = callback.__qualname__.removesuffix(callback.__name__) + "renamed"
-    callback.__name__ = "renamed"
-    assert get_command(migration) == name
-    assert migration.opts["destination_rev"] in ("head", ("head",))
 
 
 @pytest.mark.parametrize("name", SDK_NAMES)

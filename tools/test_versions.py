@@ -33,7 +33,6 @@ TESTS = (
     "tests/existing_application",
     "tests/postgres/test_engine_events.py",
     "tests/unit_of_work/test_atomicity.py",
-    "tests/nodes/test_join_keys.py",
     "tests/schema/test_supplied_connections.py",
     "tests/unit_of_work/test_closed_session.py",
     "tests/unit_of_work/test_connection_failures.py",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
 
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP
@@ -34,14 +35,12 @@ _GIVEN = sa.text(
 _ALIAS = MESSAGES.table.alias("unsupported_on_citus_use_messages_send")
 _REJECT_CITUS = sa.select(sa.text("to_node")).select_from(_ALIAS).group_by(sa.text("id")).cte("single_server")
 
-# This is the equivalent of `enqueue.LOCK_LANES`. SQLAlchemy 2.0 would not cache it with `on_conflict_do_update`.
-_LANE_ROWS = sa.text(
-    'SELECT receiver, key FROM given, unnest(receivers) AS receiver ORDER BY receiver COLLATE "C" '
-    "ON CONFLICT (receiver, key) DO UPDATE SET key = excluded.key"
-)
+# This is the equivalent of `enqueue.LOCK_LANES`.
+_LANE_ROWS = sa.text('SELECT receiver, key FROM given, unnest(receivers) AS receiver ORDER BY receiver COLLATE "C"')
 _LOCK_LANES = (
-    sa.insert(LANES)
+    postgresql.insert(LANES)
     .from_select(["receiver", "key"], _LANE_ROWS.columns())
+    .on_conflict_do_update(index_elements=["receiver", "key"], set_={"key": sa.literal_column("excluded.key")})
     .returning(sa.column("receiver", sa.Text), sa.literal_column("xmax = 0", sa.Boolean).label("is_new"))
     .cte("lanes")
 )

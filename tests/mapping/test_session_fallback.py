@@ -632,7 +632,6 @@ def test_session_stores_float_metric_like_fast_path(uow, maker):
     assert flushed.latency_ms == uow.routes.get(flushed.id).latency_ms == uow.routes.get(fast.id).latency_ms
 
 
-@pytest.mark.skipif(sa.__version__.startswith("2.0."), reason="SQLAlchemy 2.1 added Session.execution_options")
 def test_execution_options_of_shared_session_apply_to_repository_calls(uow):
     uow.session.execute(sa.text("CREATE SCHEMA north; CREATE TABLE north.audits AS SELECT 1 AS id, 'north' AS text"))
     session = unwrapped(uow.session)

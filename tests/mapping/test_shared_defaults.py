@@ -462,12 +462,11 @@ def test_dataclass_objects_are_independent_only_with_a_default_factory():
         __tablename__ = "sites"
         id: Mapped[int] = mapped_column(primary_key=True)
         own: Mapped[dict] = mapped_column(JSONB, default_factory=dict)
-        if not sa.__version__.startswith("2.0."):  # That version rejects such a default.
-            shared: Mapped[dict] = mapped_column(JSONB, default={})
+        shared: Mapped[dict] = mapped_column(JSONB, default={})
 
     first, second = Site(1), Site(2)
     assert first.own is not second.own
-    assert getattr(first, "shared", None) is getattr(second, "shared", None)
+    assert first.shared is second.shared
 
 
 def test_edit_of_copied_parameters_leaves_the_default_unchanged(mesh_storage):

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import sqlalchemy
 from fastapi.encoders import jsonable_encoder
 from pydantic import BaseModel, ConfigDict
 from sqlalchemy import DateTime, event, inspect, select
@@ -179,10 +178,8 @@ class Labelled(Node):
 def test_node_subclass_can_define_constructor_and_validators(uow: UnitOfWork) -> None:
     labelled = Labelled("edge", port=8443)
     assert (labelled.label, labelled.name, labelled.port) == ("EDGE", "edge", 8443)
-    # SQLAlchemy 2.0 ignores a subclass's validators for inherited attributes.
-    if not sqlalchemy.__version__.startswith("2.0"):
-        with pytest.raises(AssertionError):
-            Labelled("edge", port=1)
+    with pytest.raises(AssertionError):
+        Labelled("edge", port=1)
     with pytest.raises(TypeError, match="colour"):
         Labelled("edge", colour="red")
     assert uow.nodes.get(uow.nodes.add(labelled).id).port == 8443

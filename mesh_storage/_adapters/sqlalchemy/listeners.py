@@ -52,9 +52,6 @@ _NO_LISTENERS = Listeners(
     defaultdict(list), on_checkout=False, on_transaction=False, on_statement=False, per_caller=None
 )
 
-_CONNECTION_CLASS = vars(Connection)
-"""A live view of the class attributes. SQLAlchemy 2.0 adds `_has_events` only when a listener is registered."""
-
 
 class ListenerTracker:
     """Tracks the listeners that apply to one engine, including those that are registered later."""
@@ -83,7 +80,7 @@ class ListenerTracker:
 
         SQLAlchemy does not announce new listeners. Every repository call makes this check, so it has to be fast.
         """
-        has_events = self._engine._has_events or self._dialect._has_events or _CONNECTION_CLASS.get("_has_events")  # pyright: ignore[reportPrivateUsage]
+        has_events = self._engine._has_events or self._dialect._has_events or Connection._has_events  # pyright: ignore[reportPrivateUsage]
         if not has_events and not any(self._pool_queues):  # A pool has no such flag.
             return _NO_LISTENERS
         listeners, empty, used, copies = self._snapshot

@@ -188,8 +188,6 @@ def test_commit_keeps_a_member_that_another_client_has_moved_in(storage, raw):
 
 @pytest.mark.parametrize("call", ["delete", "delete_all", "orphan"])
 def test_cascade_after_a_commit_spares_a_member_that_another_client_has_moved(storage, raw, call):
-    if call == "delete_all" and not hasattr(sa.orm.Session, call):
-        pytest.skip("needs SQLAlchemy 2.1")
     with storage.begin() as uow:
         site = uow.repository(Site).get(1, load=[selectinload(Site.racks).selectinload(Rack.units)])
         uow.commit()
