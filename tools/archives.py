@@ -5,12 +5,13 @@ from __future__ import annotations
 import io
 import subprocess
 import tarfile
+import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PREVIOUS_VERSION = "0.10.5"
-PREVIOUS_COMMIT = "2f91fdc"
-PREVIOUS_HEAD = "0039"
+PREVIOUS_VERSION = "0.11.0"
+PREVIOUS_COMMIT = "4ff1cbd"
+PREVIOUS_HEAD = "0041"
 """The head revision of the previous release."""
 
 
@@ -44,3 +45,16 @@ def extract_commit(commit: str, directory: Path, *paths: str) -> None:
         # Only an editable install needs this link.
         members = [member for member in archive if member.name != "mesh_storage/alembic"]
         archive.extractall(directory, members, filter="data")
+    if not paths:
+        _write_entry_points(directory)
+
+
+def _write_entry_points(release: Path) -> None:
+    """Hide the checkout's entry points behind the release's, or Alembic would look for one's plugin in the other."""
+    project = tomllib.loads((release / "pyproject.toml").read_text("utf-8"))["project"]
+    plugins = project.get("entry-points", {}).get("alembic.plugins", {})
+    lines = ["[alembic.plugins]", *(f"{name} = {target}" for name, target in plugins.items())]
+    metadata = release / "mesh_storage-0.dist-info"
+    metadata.mkdir(exist_ok=True)
+    (metadata / "METADATA").write_text("Name: mesh_storage\nVersion: 0\n", "utf-8")
+    (metadata / "entry_points.txt").write_text("\n".join(lines), "utf-8")

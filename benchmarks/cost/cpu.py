@@ -1,4 +1,4 @@
-"""Time the client CPU of repository calls, of the same calls in 0.10.5, and of a plain Session that does their work."""
+"""Time the client CPU of repository calls, of the same calls in the previous release, and of a plain Session."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from benchmarks.cost.targets import CPU_LIMITS, CPU_RELEASE, SESSION, UNPROTECTED
+from benchmarks.cost.targets import CPU_LIMITS, SESSION, UNPROTECTED
 from benchmarks.harness.releases import start_process
 from mesh_storage import MeshStorage, Message, Node
 from mesh_storage.aio import AsyncMeshStorage
-from tools.archives import ROOT
+from tools.archives import PREVIOUS_VERSION, ROOT
 
 ROUNDS = 15
 _numbers = itertools.count(1)
@@ -200,7 +200,7 @@ def measure(
         times = {}
         for name, form in calls:
             other = baseline or CPU_LIMITS[name, form].baseline
-            peer = (theirs, name, form) if other == CPU_RELEASE else (ours, name, other)
+            peer = (theirs, name, form) if other == PREVIOUS_VERSION else (ours, name, other)
             _warm_up, *rounds = ((_time_round(ours, name, form), _time_round(*peer)) for _ in range(ROUNDS + 1))
             times[name, form] = min(own for own, _ in rounds), min(other for _, other in rounds)
     return times

@@ -1,12 +1,12 @@
-"""Write the client CPU of common calls, relative to a Session and to an earlier release, into docs/performance.md."""
+"""Write the client CPU of common calls, relative to a Session and to the previous release, into docs/performance.md."""
 
 from __future__ import annotations
 
 from benchmarks.cost import cpu
-from benchmarks.cost.targets import CPU_COMMIT, CPU_LIMITS, CPU_RELEASE, SESSION
+from benchmarks.cost.targets import CPU_LIMITS, SESSION
 from benchmarks.harness import markdown
 from benchmarks.harness.releases import extract_release
-from tools.archives import ROOT
+from tools.archives import PREVIOUS_COMMIT, PREVIOUS_VERSION, ROOT
 
 PAGE = ROOT / "docs/performance.md"
 LABELS = {
@@ -28,15 +28,15 @@ LABELS = {
 def main() -> None:
     """Time the sync API, and print and record the table."""
     with_session = [call for call in LABELS if CPU_LIMITS[call].baseline == SESSION]
-    with extract_release(CPU_COMMIT) as release, cpu.use_one_core():
+    with extract_release(PREVIOUS_COMMIT) as release, cpu.use_one_core():
         sessions = cpu.measure("sync", with_session, release)
-        releases = cpu.measure("sync", LABELS, release, baseline=CPU_RELEASE)
+        releases = cpu.measure("sync", LABELS, release, baseline=PREVIOUS_VERSION)
     ratios = {call: f"{ours / theirs:.2f}" for call, (ours, theirs) in sessions.items()}
     rows = [
         [LABELS[call], f"{ours:,.0f}", ratios.get(call, "n/a"), f"{ours / theirs:.2f}"]
         for call, (ours, theirs) in releases.items()
     ]
-    table = markdown.table(["Call", "CPU, µs", "Relative to a Session", f"Relative to {CPU_RELEASE}"], rows)
+    table = markdown.table(["Call", "CPU, µs", "Relative to a Session", f"Relative to {PREVIOUS_VERSION}"], rows)
     print(table)
     PAGE.write_text(markdown.replace_table(PAGE.read_text("utf-8"), "release", table), "utf-8")
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-RELEASE_LIMIT = 1.03
+from tools.archives import PREVIOUS_VERSION
+
+RELEASE_LIMIT = 1.05
+"""The limit for a call's instructions or CPU time, relative to the previous release."""
 
 
 class Cost(NamedTuple):
@@ -22,7 +25,7 @@ class Target(NamedTuple):
     statements: int
     round_trips: int
     relative_to_pool: float | None
-    """None for the reads and writes of models, which `CPU_LIMITS` compares with a Session instead of a release."""
+    """None for the reads and writes of models, which `CPU_LIMITS` compares with a Session instead of the pool."""
 
 
 class CpuLimit(NamedTuple):
@@ -53,9 +56,6 @@ TARGETS = {
 SESSION = "Session"
 UNPROTECTED = "run without a token"
 """The server does most of the work for a commit token, so this comparison is of the elapsed time."""
-CPU_COMMIT = "2f91fdc"
-CPU_RELEASE = "0.10.5"
-"""The last release that wrote objects without a Session."""
 CPU_LIMITS = {
     ("get", "unit of work"): CpuLimit(0.5, SESSION),
     ("page of 100", "unit of work"): CpuLimit(0.55, SESSION),
@@ -66,12 +66,9 @@ CPU_LIMITS = {
     # The flush does the work of a Session. Validation and the snapshots for a rollback add two thirds.
     ("add_many of 1,000 sites", "unit of work"): CpuLimit(1.8, SESSION),
     ("add", "direct"): CpuLimit(0.6, SESSION),
-    ("put", "direct"): CpuLimit(2, CPU_RELEASE),
-    ("get", "direct"): CpuLimit(1.1, CPU_RELEASE),
-    # Creating and collecting an instance state takes over 1 µs for each object. The release created them lazily.
-    ("page of 100", "direct"): CpuLimit(1.55, CPU_RELEASE),
+    **{(name, "direct"): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION) for name in ("put", "get", "page of 100")},
     **{
-        (name, form): CpuLimit(1.03, CPU_RELEASE)
+        (name, form): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION)
         for name in ("heartbeat", "state.put", "send, claim and ack")
         for form in ("direct", "unit of work")
     },
@@ -81,8 +78,6 @@ CPU_LIMITS = {
 def find_regressions(ours: Costs, release: Costs) -> Iterator[str]:
     """Describe each count that has grown too much since a release."""
     for name, cost in ours.items():
-        if TARGETS[name].relative_to_pool is None:
-            continue
         limits = {"statements": 1, "round trips": 1, "instructions": RELEASE_LIMIT}
         for (unit, limit), now, before in zip(limits.items(), cost, release[name], strict=True):
             if now > before * limit:

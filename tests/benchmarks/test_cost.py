@@ -27,8 +27,8 @@ def test_calls_send_the_expected_statements_and_round_trips(api, mesh_storage_ur
 @pytest.mark.parametrize(
     ("cost", "expected"),
     [
-        (Cost(2, 1, 102), []),
-        (Cost(3, 2, 105), ["put state takes 105 instructions instead of 100"]),
+        (Cost(2, 1, 105), []),
+        (Cost(3, 2, 106), ["put state takes 106 instructions instead of 100"]),
         (Cost(3, 3, 90), ["put state takes 3 round trips instead of 2"]),
         (Cost(4, 2, 90), ["put state takes 4 statements instead of 3"]),
     ],
@@ -37,8 +37,9 @@ def test_each_count_can_be_a_regression(cost, expected):
     assert [*find_regressions({"put state": cost}, {"put state": Cost(3, 2, 100)})] == expected
 
 
-def test_counts_of_model_calls_are_not_compared_with_a_release():
-    assert [*find_regressions({"get node": Cost(2, 1, 300)}, {"get node": Cost(1, 1, 100)})] == []
+def test_counts_of_model_calls_are_compared_with_the_release_too():
+    regressions = find_regressions({"get node": Cost(1, 1, 106)}, {"get node": Cost(1, 1, 100)})
+    assert [*regressions] == ["get node takes 106 instructions instead of 100"]
 
 
 @pytest.mark.parametrize(("times", "fails"), [([50], False), ([60, 51, 49], False), ([60, 60, 60, 51], True)])

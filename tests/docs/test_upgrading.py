@@ -16,7 +16,7 @@ from mesh_storage import InvalidInputError, Mesh, MeshStorage, Message, Node, sc
 from mesh_storage.testing import RouteFactory
 from tests.docs.conftest import DOCS, read_older_notes, run
 from tests.support.schema_helpers import Connection
-from tools.archives import PREVIOUS_COMMIT, extract_commit
+from tools.archives import extract_commit
 
 
 def run_check(connection: Connection, heading: str) -> list[tuple[object, ...]]:
@@ -220,7 +220,7 @@ with MeshStorage.open() as storage:
 @pytest.mark.parametrize("version", ["0.10.5", None])
 def test_checks_from_0_10_5_find_each_kind_of_damage(mesh_storage_url, raw, tmp_path, version):
     if version:
-        extract_commit(PREVIOUS_COMMIT, tmp_path)
+        extract_commit("2f91fdc", tmp_path)
     status, said = run("python", "-c", RESET_OVERWRITE_AND_ROUND, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, said
     exact = "SELECT count(*) FROM routes WHERE route_latency = 12.3 AND route_bandwidth = 0.1"

@@ -11,11 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from mesh_storage import schema
 from mesh_storage.testing import Databases
 from tests.support.processes import ROOT
-from tools.archives import PREVIOUS_COMMIT, PREVIOUS_VERSION, MissingCommitError, extract_commit
+from tools.archives import PREVIOUS_COMMIT, PREVIOUS_HEAD, PREVIOUS_VERSION, MissingCommitError, extract_commit
 
 PROGRAMS = Path(__file__).parent / "programs"
+_HEADS = {PREVIOUS_COMMIT: PREVIOUS_HEAD, "2f91fdc": "0039"}
+"""The head revisions of the previous release, and of the last release with an earlier head."""
+OLDER_COMMIT, OLDER_HEAD = next((commit, head) for commit, head in _HEADS.items() if head < schema.head())
+"""The newest release whose database needs a migration."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +60,17 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Release:
     return taken(PREVIOUS_COMMIT, tmp_path_factory.mktemp("release"))
 
 
+@pytest.fixture(
+    scope="session", params=[pytest.param(OLDER_HEAD, marks=pytest.mark.guarantee(name="previous release"))]
+)
+def older_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """Return a checkout of the newest release whose head, `OLDER_HEAD`, precedes that of this checkout.
+
+    The previous release may have the same head, and a test of an upgrade or a downgrade would then migrate nothing.
+    """
+    return taken(OLDER_COMMIT, tmp_path_factory.mktemp("release"))
+
+
 def taken(commit: str, path: Path) -> Release:
     """Extract a release from Git history into an empty directory."""
     try:
@@ -63,10 +79,6 @@ def taken(commit: str, path: Path) -> Release:
         # Hosted CI makes shallow clones by default, where skipping would silently disable these tests.
         stop = pytest.fail if os.environ.get("CI") else pytest.skip
         stop(str(error))
-    if not (path / "mesh_storage_alembic_plugin.py").exists():
-        # Hide the checkout's entry points, or Alembic would combine its plugin with a release that has none.
-        (path / "mesh_storage-0.dist-info").mkdir()
-        (path / "mesh_storage-0.dist-info/METADATA").write_text("Name: mesh_storage\nVersion: 0\n")
     return Release(path)
 
 

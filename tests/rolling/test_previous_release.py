@@ -15,7 +15,7 @@ from mesh_storage import Mesh, MeshStorage, backup, schema, send_statement
 from mesh_storage.schema import table_lookup
 from mesh_storage.testing import Databases
 from tests.docs.conftest import DOCS, run
-from tests.rolling.conftest import PROGRAMS, Release, taken
+from tests.rolling.conftest import OLDER_HEAD, PROGRAMS, Release, taken
 from tests.support.helpers import message
 from tests.support.roles import PASSWORD
 from tests.support.schema_helpers import execute, rows, server
@@ -25,8 +25,8 @@ pytestmark = pytest.mark.heavy
 
 CONTRACT = [
     "tests/repositories/test_keyed_repositories.py",
-    "tests/features/kv/test_versions_and_expiry.py",
-    "tests/features/messaging/test_deliveries.py",
+    "tests/kv/test_versions_and_expiry.py",
+    "tests/queue/test_deliveries.py",
     "tests/unit_of_work/test_unit_of_work.py",
 ]
 """The tests of the release's core behavior. The paths are in the release's commit, not in this checkout."""
@@ -51,14 +51,17 @@ def test_previous_release_cli_accepts_upgraded_schema(mesh_storage_url: str, rel
         assert storage.health().revision == schema.head()
 
 
-def test_previous_release_works_with_names_that_are_unique_per_mesh(
-    mesh_storage_url: str, release: Release, url: str, tmp_path: Path
+def test_older_release_works_with_names_that_are_unique_per_mesh(
+    mesh_storage_url: str, older_release: Release, url: str, tmp_path: Path
 ) -> None:
     with MeshStorage.open(mesh_storage_url) as storage:
         storage.meshes.add_many([Mesh(name="east"), Mesh(name="west")])
-    assert release.run(mesh_storage_url, PROGRAMS / "register_nodes.py") == (0, "nodes_node_name_key\nambiguous\n")
-    assert release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")[0] == 0
-    schema.downgrade(PREVIOUS_HEAD, mesh_storage_url, discard=True)
+    assert older_release.run(mesh_storage_url, PROGRAMS / "register_nodes.py") == (
+        0,
+        "nodes_node_name_key\nambiguous\n",
+    )
+    assert older_release.run(mesh_storage_url, "-m", "mesh_storage", "backup", tmp_path / "backup")[0] == 0
+    schema.downgrade(OLDER_HEAD, mesh_storage_url, discard=True)
     for target in (url, url, mesh_storage_url):  # An empty database, the current schema, and the previous schema.
         backup.restore(server(target), tmp_path / "backup", overwrite=True)
         assert rows(target, "SELECT node_name FROM nodes") == [("gw",), ("gw",)]
@@ -74,11 +77,11 @@ def test_previous_release_refuses_to_downgrade_unknown_revisions(mesh_storage_ur
         assert storage.health().ok
 
 
-def test_previous_release_can_migrate_schema_after_downgrade(mesh_storage_url: str, release: Release) -> None:
-    schema.downgrade(PREVIOUS_HEAD, mesh_storage_url)
-    for revision in ("0012", "0013", PREVIOUS_HEAD):
+def test_older_release_can_migrate_schema_after_downgrade(mesh_storage_url: str, older_release: Release) -> None:
+    schema.downgrade(OLDER_HEAD, mesh_storage_url)
+    for revision in ("0012", "0013", OLDER_HEAD):
         direction = "downgrade" if revision == "0012" else "upgrade"
-        assert release.run(mesh_storage_url, "-m", "alembic", direction, revision)[0] == 0
+        assert older_release.run(mesh_storage_url, "-m", "alembic", direction, revision)[0] == 0
         with psycopg.connect(mesh_storage_url) as connection:
             assert table_lookup.locate(connection).revision == revision
     schema.upgrade(mesh_storage_url)
@@ -122,18 +125,18 @@ def test_restore_warns_when_older_release_omitted_newer_tables_from_backup(
     assert "lacks" not in caplog.text
 
 
-def test_documented_downgrade_returns_to_the_head_of_the_previous_release(
-    mesh_storage_url: str, release: Release, tmp_path: Path
+def test_documented_downgrade_returns_to_the_head_of_an_older_release(
+    mesh_storage_url: str, older_release: Release, tmp_path: Path
 ) -> None:
     (script,) = re.findall(r"```console\n(previous_python=.*?)```", (DOCS / "rolling.md").read_text(), re.DOTALL)
     python = tmp_path / "previous-python"
-    python.write_text(f'#!/bin/sh\nPYTHONPATH="{release.path}" exec "{sys.executable}" "$@"\n')
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{older_release.path}" exec "{sys.executable}" "$@"\n')
     python.chmod(0o755)
     script = script.replace("previous_python=python", f"previous_python={python}")
     status, output = run("bash", "-euc", script, cwd=tmp_path, MESH_STORAGE_URL=mesh_storage_url)
     assert status == 0, output
-    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(PREVIOUS_HEAD,)]
-    assert release.run(mesh_storage_url, "-m", "mesh_storage", "health")[0] == 0
+    assert rows(mesh_storage_url, "SELECT version_num FROM mesh_revision") == [(OLDER_HEAD,)]
+    assert older_release.run(mesh_storage_url, "-m", "mesh_storage", "health")[0] == 0
 
 
 @pytest.mark.timeout(600)  # This runs a whole suite.
@@ -142,6 +145,7 @@ def test_previous_release_contract_tests_pass_on_current_schema(mesh_storage_url
     status, said = release.run(mesh_storage_url, "-m", "pytest", *options, *CONTRACT)
     assert status == 0, said
     assert " passed" in said, "the release has no such tests"
+    assert (release.path / "upgraded-by-the-checkout").exists(), "newer_schema.py no longer replaces the upgrade"
 
 
 def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, release):
@@ -152,7 +156,7 @@ def test_previous_release_consumes_what_send_statement_sends(mesh_storage_url, r
     assert release.run(mesh_storage_url, PROGRAMS / "consume_until.py", "m-3") == (0, "1\n2\n3\n")
 
 
-def test_roles_of_the_previous_release_need_no_new_grant(mesh_storage_databases, release, tmp_path):
+def test_roles_of_an_older_release_need_no_new_grant(mesh_storage_databases, older_release, tmp_path):
     names = {kind: f"{kind}_{os.urandom(4).hex()}" for kind in ("service", "reader")}
     with mesh_storage_databases.fresh(with_schema=False) as url:
         execute(url, *(f"CREATE ROLE {name} LOGIN PASSWORD '{PASSWORD}'" for name in names.values()))
@@ -162,7 +166,7 @@ def test_roles_of_the_previous_release_need_no_new_grant(mesh_storage_databases,
         )
         try:
             for command in (["upgrade"], ["roles", "--apply", *(f"--{kind}={name}" for kind, name in names.items())]):
-                status, said = release.run(url, "-m", "mesh_storage", *command)
+                status, said = older_release.run(url, "-m", "mesh_storage", *command)
                 assert status == 0, said
             schema.upgrade(url)
             with MeshStorage.open(service) as storage:
@@ -170,11 +174,11 @@ def test_roles_of_the_previous_release_need_no_new_grant(mesh_storage_databases,
                 storage.messages.send(storage.messages.store(message(1)), receivers=["c", "d"])
                 storage.messages.ack(storage.messages.claim(["c", "d"], limit=2))
                 storage.messages.send(message(1), receivers=["c", "d"])  # Only the digest shows that it is a retry.
-            status, said = release.run(reader, "-m", "mesh_storage", "backup", tmp_path / "backup")
+            status, said = older_release.run(reader, "-m", "mesh_storage", "backup", tmp_path / "backup")
             assert status == 0, said
         finally:
             execute(url, *(f"DROP OWNED BY {name}; DROP ROLE {name}" for name in names.values()))
-    for revision in (None, "0039", "head"):
+    for revision in (None, OLDER_HEAD, "head"):
         with mesh_storage_databases.fresh(with_schema=False) as target:
             if revision:
                 schema.upgrade(target, revision)

@@ -1,4 +1,4 @@
-"""Upgrade and downgrade a database while processes of the previous release write continuously."""
+"""Upgrade and downgrade a database while processes of an older release write continuously."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from mesh_storage import MeshStorage, schema
-from tests.rolling.conftest import PROGRAMS, Release
-from tools.archives import PREVIOUS_HEAD
+from tests.rolling.conftest import OLDER_HEAD, PROGRAMS, Release
 
 pytestmark = pytest.mark.heavy
 
@@ -17,12 +16,12 @@ LONGEST_S = 10.0
 """The longest allowed write on a busy machine. A migration blocks writers for `LOCK_TIMEOUT_MS` at a time."""
 
 
-def test_previous_release_writers_keep_working_during_upgrade_and_downgrade(
-    url: str, release: Release, record_property: Callable[[str, object], None]
+def test_older_release_writers_keep_working_during_upgrade_and_downgrade(
+    url: str, older_release: Release, record_property: Callable[[str, object], None]
 ) -> None:
     """Run this test with `-rP` to see the longest waits."""
-    assert release.run(url, "-m", "mesh_storage", "upgrade")[0] == 0
-    with release.start(url, PROGRAMS / "writer.py") as writers:
+    assert older_release.run(url, "-m", "mesh_storage", "upgrade")[0] == 0
+    with older_release.start(url, PROGRAMS / "writer.py") as writers:
         assert writers.stdin is not None
         assert writers.stdout is not None
 
@@ -45,7 +44,7 @@ def test_previous_release_writers_keep_working_during_upgrade_and_downgrade(
         with MeshStorage.open(url) as storage, storage.begin() as uow:
             assert uow.messages.count() > 0
             uow.state.put("of today", b"")
-        longest("downgrade", lambda: schema.downgrade(PREVIOUS_HEAD, url))
+        longest("downgrade", lambda: schema.downgrade(OLDER_HEAD, url))
         longest("upgrade again", lambda: schema.upgrade(url))
         writers.stdin.close()
         said = writers.stdout.read()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 from urllib.parse import quote, urlencode
 
 from mesh_storage import schema
+from mesh_storage.schema import deploy
 
 
 def by_the_checkout(url: str, *command: str) -> str:
@@ -29,6 +31,7 @@ def upgrade_server(server, revision: str = "head") -> None:
     parameters = {**server.connect}
     path = quote(str(parameters.pop("dbname")), "")
     by_the_checkout(f"postgresql:///{path}?{urlencode(parameters, quote_via=quote)}", "upgrade")
+    Path("upgraded-by-the-checkout").touch()
 
 
 def grants(url: str, *, service: str) -> list[str]:
@@ -36,5 +39,5 @@ def grants(url: str, *, service: str) -> list[str]:
     return by_the_checkout(url, "roles", "--service", service).splitlines()
 
 
-schema.upgrade_server = upgrade_server
+deploy.upgrade_server = upgrade_server
 schema.grants = grants
