@@ -26,7 +26,6 @@ import benchmarks.workloads
 from benchmarks import __main__ as command
 from benchmarks import disk, page, readme
 from benchmarks.cost import release
-from benchmarks.cost.targets import CPU_RELEASE
 from benchmarks.fleet import report as fleet_report
 from benchmarks.harness.database import durable_database
 from benchmarks.harness.latency_proxy import HOST, latency_proxy
@@ -146,7 +145,9 @@ def test_page_command_merges_a_partial_run(page_copy, tmp_path):
 
 
 def test_all_recorded_results_describe_the_version_that_the_performance_page_names():
-    named = set(re.findall(r"\b\d+\.\d+\.\d+\b", release.PAGE.read_text())) - {CPU_RELEASE}
+    text = release.PAGE.read_text()
+    (baseline,) = re.findall(r"Relative to (\d+\.\d+\.\d+)", text)
+    named = set(re.findall(r"\b\d+\.\d+\.\d+\b", text)) - {baseline}
     assert named == {Report.from_json(page.RESULTS.read_text()).version}
     assert named == {json.loads(findings.RESULTS.read_text())["version"]}
     assert named == {result.version for result in fleet_report.load(readme.FLEET_RESULTS)}
