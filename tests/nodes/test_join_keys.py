@@ -19,6 +19,7 @@ from mesh_storage import (
     backup,
 )
 from tests.support import both_apis
+from tests.support.both_apis import unwrapped
 from tests.support.helpers import executed, listening, refused, undone
 from tests.support.schema_helpers import server
 
@@ -161,6 +162,17 @@ def test_set_join_key_does_not_hide_the_change_of_another_writer(storage, office
         held.description = "ours"
         with pytest.raises(ConflictError):
             uow.commit()
+
+
+@pytest.mark.xfail(strict=True, reason="without autoflush, a repository's statement does not refresh the object")
+def test_held_mesh_can_be_edited_after_set_join_key_without_autoflush(storage, office):
+    with storage.begin() as uow:
+        session = unwrapped(uow.session)
+        getattr(session, "sync_session", session).autoflush = False
+        held = uow.meshes.get(office.id)
+        uow.meshes.set_join_key(held.id, "a guess")
+        held.description = "after"
+    assert storage.meshes.get(office.id).description == "after"
 
 
 def test_rollback_restores_the_key_and_the_version(storage, office):
