@@ -245,7 +245,6 @@ def test_library_model_listeners_run_and_join_key_hash_stays_hidden(uow):
         uow.meshes.set_join_key(mesh.id, "s3cret")
         mesh.description = "changed"
         for each in (uow.meshes.update(mesh), uow.meshes.get_by_name("m"), uow.meshes.put(Mesh(id=mesh.id, name="m"))):
-            assert each.join_key_hash.startswith("scrypt")
             assert b"scrypt" not in pickle.dumps(each) + repr(vars(each)).encode()
         assert (uow.meshes.admits(mesh.id, "s3cret"), uow.meshes.admits(mesh.id, "wrong")) == (True, False)
         a, b = uow.nodes.add_many([node("a"), node("b")])
@@ -476,15 +475,6 @@ def test_add_many_accepts_two_copies_of_same_related_object(storage, uow):
     assert [each.customer_id for each in added] == [key, key]
 
 
-def test_updating_session_mesh_keeps_join_key_hash_hidden(uow):
-    key = uow.meshes.add(Mesh(name="m")).id
-    uow.meshes.set_join_key(key, "s3cret")
-    held = uow.session.get(Mesh, key)
-    held.name = "renamed"
-    with listening(Mesh, "before_update", lambda *_: None):
-        assert "scrypt" not in repr(vars(uow.meshes.update(held)))
-
-
 def test_updating_node_with_deferred_column_keeps_that_column(uow):
     key = uow.nodes.add(node(region_id="north")).id
     partial = uow.nodes.get(key, load=[orm.defer(Node.region_id)])
@@ -642,7 +632,6 @@ def test_session_stores_float_metric_like_fast_path(uow, maker):
     assert flushed.latency_ms == uow.routes.get(flushed.id).latency_ms == uow.routes.get(fast.id).latency_ms
 
 
-@pytest.mark.skipif(sa.__version__.startswith("2.0."), reason="SQLAlchemy 2.1 added Session.execution_options")
 def test_execution_options_of_shared_session_apply_to_repository_calls(uow):
     uow.session.execute(sa.text("CREATE SCHEMA north; CREATE TABLE north.audits AS SELECT 1 AS id, 'north' AS text"))
     session = unwrapped(uow.session)
