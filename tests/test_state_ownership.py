@@ -16,6 +16,7 @@ OWNERS = {
     "_mapping.caller_objects": "CallerObjects",
 }
 OTHER_CLASSES = {
+    "call.retry",
     "call.state",
     "connection.channels",
     "connection.state",

@@ -1,73 +1,155 @@
 """The objects of a transaction that are outside its Session."""
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import ref
+from weakref import WeakSet, ref
 
-from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm import InstanceState
 
+from mesh_storage._adapters.sqlalchemy.object_state import Snapshot
+from mesh_storage._mapping.detached_objects import DetachedObjects
+from mesh_storage._mapping.entry_edits import JSON_ATTRIBUTES, EntryEdits
+from mesh_storage._mapping.row_loader import Loader
 from mesh_storage._mapping.snapshots import Scopes
+from mesh_storage._postgres.statement import Row
 from mesh_storage.models.base import READER
-from mesh_storage.models.entries import EditedEntries
+from mesh_storage.models.runtime import RUNTIME_MODELS
+
+_State = InstanceState[Any]
 
 
 class CallerObjects:
-    """The runtime entries that a transaction has returned, and the objects that its caller has passed to it."""
+    """The runtime entries that a transaction has returned, and the objects that its caller has passed to it.
 
-    __slots__ = ("__weakref__", "_scopes", "edited_entries", "is_attempt", "is_callers", "restored")
+    Most transactions are direct calls that have none, so each part is created when it is first needed.
+    """
+
+    __slots__ = (
+        "__weakref__", "_constructed", "_is_in_work", "_is_redelivered", "_restored", "_scopes", "detached", "entries",
+        "is_callers",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.is_callers = False
         """Whether the application opened the transaction, which may be read-only."""
-        self.is_attempt = False
-        """Whether the application's work may be called again if the transaction fails."""
-        self.restored: Sequence[Any] = ()
-        """The objects from outside that the rollback at the end of the block has restored."""
-        self.edited_entries: EditedEntries | None = None
+        self.entries: EntryEdits | None = None
+        self.detached: DetachedObjects | None = None
         self._scopes: Scopes | None = None
+        self._is_in_work: Callable[[], bool] | None = None
 
     @property
     def scopes(self) -> Scopes:
         """The changes outside the session that a rollback has to undo."""
         if self._scopes is None:
-            self._scopes = Scopes()
+            self._scopes = Scopes(self._is_in_work)
         return self._scopes
+
+    @property
+    def is_attempt(self) -> bool:
+        """Whether the application's work may be called again if the transaction fails."""
+        return self._is_in_work is not None
 
     @property
     def has_scopes(self) -> bool:
         return self._scopes is not None
 
-    @property
-    def has_resumed_objects(self) -> bool:
-        return self._scopes is not None and bool(self._scopes.resumed)
-
-    def hand_to_caller(self, *, is_attempt: bool) -> None:
+    def hand_to_caller(self) -> None:
         self.is_callers = True
-        self.is_attempt = is_attempt
+
+    def hand_to_attempt(self, is_in_work: Callable[[], bool], *, is_redelivered: bool) -> None:
+        """Prepare for work that may be repeated. A handler's or a task's is repeated after every failure."""
+        self.is_callers = True
+        self._is_in_work = is_in_work
+        self._is_redelivered = is_redelivered
+        self._constructed: WeakSet[_State] | None = None
+        """The objects that this attempt has constructed, and that a retry constructs again."""
+        self._restored: list[Any] = []
 
     def watch[T](self, entry: T) -> T:
-        """Let the commit refuse an assignment to a runtime entry that is not stored."""
+        """Let the commit refuse an edit of a runtime entry that is not stored."""
         if self.is_callers:
             setattr(entry, READER, ref(self))
+            if (name := JSON_ATTRIBUTES.get(entry.__class__)) is not None:
+                self._open_entries().watch([entry], name)
         return entry
 
+    def load_entries[T](self, loader: Loader[T], rows: list[Row]) -> Iterable[T]:
+        """Build runtime entries from their rows, and `watch` them."""
+        if not self.is_callers:
+            return loader.many(rows)
+        entries = [*loader.many(rows, ref(self))]
+        if entries and (name := JSON_ATTRIBUTES.get(entries[0].__class__)) is not None:
+            self._open_entries().watch(entries.copy(), name)
+        return entries
+
     def note_entry_edit(self, entry: object) -> None:
-        if self.edited_entries is None:
-            self.edited_entries = EditedEntries()
-        self.scopes.note_joining(instance_state(entry))  # A rollback discards the edit.
-        if id(entry) not in self.edited_entries:
-            self.edited_entries[id(entry)] = entry
-            self.scopes.on_rollback(partial(self.edited_entries.pop, id(entry), None))
+        self._open_entries().note_assignment(entry)
+
+    def _open_entries(self) -> EntryEdits:
+        if self.entries is None:
+            self.entries = EntryEdits(self.scopes)
+        return self.entries
+
+    def watch_detached(self, state: _State, explanation: str, *, is_written: bool = False) -> None:
+        """Let the commit refuse the further edits of an object that is outside the session."""
+        if not self.is_callers:
+            return
+        if self.detached is None:
+            self.detached = DetachedObjects(self.scopes)
+        self.detached.watch(state, explanation, is_written=is_written)
+        if issubclass(state.class_, RUNTIME_MODELS):  # They have their own listeners.
+            setattr(state.obj(), READER, ref(self))
+
+    def note_construction(self, state: _State) -> None:
+        if self._constructed is None:
+            self._constructed = WeakSet()
+        self._constructed.add(state)
+
+    def note_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
+        """Prepare to undo the edit of an outside object. Of the new objects, only a retry has to restore any."""
+        if state.key is None and (self._is_in_work is None or state in (self._constructed or ())):
+            return None
+        return self.scopes.note_edit(state, column, value)
+
+    def check_edits(self) -> None:
+        """Raise `InvalidInputError` if a commit would leave out an edit."""
+        if self.entries is not None:
+            self.entries.check()
+        if self.detached is not None:
+            self.detached.check()
 
     def settle(self) -> None:
         """Forget what a rollback would undo, because the work is stored."""
         if self._scopes is not None:
             self._scopes.settle()
+        if self.entries is not None:
+            self.entries.note_commit()
 
     def undo(self, *, is_last: bool) -> list[Any]:
         """Restore the objects from outside after a rollback, and return them."""
-        restored = [] if self._scopes is None else self._scopes.undo(is_attempt=is_last and self.is_attempt)
-        if is_last:
-            self.restored = restored
+        if self._scopes is None:
+            return []
+        restored = self._scopes.undo()
+        if not is_last:
+            if self.entries is not None:
+                self.entries.note_rollback()
+            if self.detached is not None:
+                self.detached.accept_documents()
+        elif self._is_in_work is not None:
+            self._restored = restored
+            if self._is_redelivered:
+                self.undo_edits()
         return restored
+
+    def undo_edits(self) -> list[Any]:
+        """Before a retry, also restore the objects that the work has only edited, and return all restored objects."""
+        if self._is_in_work is None:
+            return []
+        self._restored = [*self._restored, *self.scopes.undo_edits()]
+        return self._restored
+
+    def close(self) -> None:
+        """Release the watched objects, because the block has ended."""
+        self.entries = None
+        if self.detached is not None:
+            self.detached.close()

@@ -10,7 +10,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import QueryableAttribute, RelationshipProperty, aliased
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
-from mesh_storage._adapters.sqlalchemy import ExecutableOption, expects_join
+from mesh_storage._adapters.sqlalchemy import ExecutableOption
+from mesh_storage._adapters.sqlalchemy.loader_options import expects_join
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.column_codecs import NUMBER, internal, numbered_rows
 from mesh_storage._mapping.criteria_cache import Bound, Query, cached

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from mesh_storage._mapping import validation
 from mesh_storage._mapping.table_sql import CLOCK_TIMESTAMP, KeyValueStatements
 from mesh_storage._postgres.query_plans import seek
-from mesh_storage._postgres.statement import InsertTemplate, Statement, StatementVariants
+from mesh_storage._postgres.statement import InsertTemplate, Plan, Statement, StatementVariants
 from mesh_storage._postgres.timestamps import MIN_TIME
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models import NodeState
@@ -25,6 +25,10 @@ from mesh_storage.models.base import clamp_timestamp_sql
 
 NODE_STATES = KeyValueStatements(NodeState, ", lost_at = NULL")
 _COLUMNS = ", ".join(f"s.{column.name}" for column in NODE_STATES.stored)
+
+LOCK_STATE = Statement(
+    f"SELECT {_COLUMNS} FROM mesh_node_state AS s WHERE node_id = :key FOR NO KEY UPDATE", plan=Plan.ONE_ROW
+)
 
 _MERGING = f"""
     ON CONFLICT (node_id) DO UPDATE

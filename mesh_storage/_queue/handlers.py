@@ -12,8 +12,8 @@ from typing import Protocol, TypeAlias
 from weakref import WeakKeyDictionary
 
 from mesh_storage._mapping import validation
-from mesh_storage._mapping.mutation_tracking import RetriedValues
 from mesh_storage._mapping.pagination import MAX_ROWS
+from mesh_storage._mapping.retried_values import RetriedValues
 from mesh_storage._queue.types import MAX_ATTEMPTS, CheckedReceivers, Delivery, check_receivers, get_message_id
 from mesh_storage._util.arguments import CENTURY_S, MAX_POLL_S, Duration, check_duration, check_seconds
 from mesh_storage.errors import InvalidInputError

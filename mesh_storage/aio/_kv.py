@@ -23,6 +23,7 @@ from mesh_storage.aio._mapping.runtime_repository import AsyncKeyedRepository, A
 from mesh_storage.aio._postgres.transaction import without_autoflush
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, NotFoundError
 from mesh_storage.models.base import Base, mark_stored
+from mesh_storage.models.shared_objects import check_not_shared
 
 _REMEDIES = {
     "expires_at": "set the expiry with touch(key, if_version=..., ttl=...) or put(key, value, ttl=...)",
@@ -44,13 +45,16 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
 
         Raises:
             NotFoundError: The entry no longer exists, or has expired.
-            ConflictError: The entry has been changed since you read it. Node states have no version to compare.
+            ConflictError: The entry has been changed since you read it. Node states have no version, so only a
+                unit of work that has committed or written the state since its read compares it.
             InvalidInputError: You have changed the key, `expires_at`, `lost_at` or another time.
         """
         statements = self._statements
         transaction = self._transaction
         (attributes,) = statements.attributes("entry", [entry])
         preparer = preparer_of(model_of(statements.model))
+        if hasattr(entry, STATE):
+            check_not_shared(instance_state(entry))
         try:
             (key,) = preparer.find_key(entry)
             expected = preparer.find_expected_version(entry)
@@ -69,15 +73,17 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
             parameters = {"key": statements.check_key.one(key), "value": sent, "expected_version": expected}
             with without_autoflush(transaction, [entry]):
                 await self._reject_other_changes(entry, key)
+                await self._check_unchanged(entry, key)
                 if (row := await transaction.fetch_one(statements.update, parameters)) is None:
                     raise await self._explain_failed_update(key, expected)
         finally:  # An error tells the caller that the change is not stored.
-            if (edited := transaction.objects.edited_entries) and edited.pop(id(entry), None) is not None:
-                transaction.objects.scopes.on_savepoint_rollback(partial(edited.update, {id(entry): entry}))
+            if transaction.objects.entries is not None:
+                transaction.objects.entries.accept_entry(entry)
         if entry not in (transaction.session or ()):
             transaction.objects.scopes.note_joining(state)
             if is_in_place:
                 transaction.objects.scopes.on_savepoint_rollback(partial(note_undone, state, name))
+                stored = attributes[name]  # The caller may hold this value, and change it again.
         for name, value in zip(statements.names, (key, stored, *row), strict=True):
             set_committed_value(entry, name, value)
         mark_stored(entry)
@@ -100,6 +106,9 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
                     remedy = _REMEDIES.get(name, "the database sets that time")
                     raise InvalidInputError(f"update() cannot store {field}; {remedy}", field=field)
 
+    async def _check_unchanged(self, entry: M, key: str) -> None:
+        """Raise `ConflictError` if the row has changed. An entry with a version leaves that to its UPDATE."""
+
     async def _explain_failed_update(self, key: str, _expected: int | None, /) -> MeshStorageError:
         return NotFoundError(self._statements.name, key)
 
@@ -114,7 +123,7 @@ class AsyncEntryRepository[M: Base](AsyncKeyedRepository[M]):
         transaction = self._transaction
         parameters["value"], stored = statements.check_value(value)
         parameters["key"] = statements.check_key.one(key)
-        if transaction.objects.edited_entries:
+        if transaction.objects.entries is not None:
             self._note_write((key,), statements.names[1:2])
         rows = await transaction.fetch_all(statement, parameters)
         return transaction.objects.watch(statements.load.of_values((key, stored, *rows[0]))) if rows else None

@@ -60,7 +60,7 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
         """The task or thread that made this the value of `OPEN_UNIT`, until the block ends."""
         self._is_open = False
 
-    async def __aenter__(self) -> AsyncUnitOfWork:  # noqa: C901 - function calls would slow down this hot path
+    async def __aenter__(self) -> AsyncUnitOfWork:  # noqa: C901, PLR0912 - calls would slow down this hot path
         if self._is_open:
             raise MeshStorageError(
                 "this unit of work is already open; call begin() or unit_of_work() again for another one"
@@ -93,11 +93,14 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             transaction.commits.settle_with(self.retry)
         self._uow = AsyncUnitOfWork(transaction, telemetry)
         if self.is_callers and self._options.read_only:
-            transaction.objects.hand_to_caller(is_attempt=False)
+            transaction.objects.hand_to_caller()
         elif self.is_callers or self.calls_handler:
-            transaction.objects.hand_to_caller(is_attempt=self.retry is not None or self.calls_handler)
             outer = OPEN_UNIT.get()
             self.owner = current_owner()
+            if self.retry is not None or self.calls_handler:
+                transaction.objects.hand_to_attempt(partial(_is_running, self.owner), is_redelivered=self.calls_handler)
+            else:
+                transaction.objects.hand_to_caller()
             self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
             OPEN_UNIT.set(self)
             EDITING.set(transaction.objects)
@@ -121,6 +124,9 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
                     error is not None or transaction.session is not None or transaction.checkout.connection.has_written
                 ):
                     await self._leave_uncommitted(error)
+            except BaseException:
+                _discard_edits(transaction)
+                raise
             finally:
                 self._is_open = False
                 await transaction.checkout.pool.release(transaction)
@@ -174,6 +180,8 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
 
     async def _leave_uncommitted(self, error: BaseException | None) -> None:
         transaction = self.transaction
+        if error is not None:
+            _discard_edits(transaction)
         if error is None and self._has_changes() and transaction.failure is None:
             if is_first_report("uncommitted", site := find_call_site()):
                 logger.warning(
@@ -201,6 +209,20 @@ class AsyncLazyUnitOfWorkContext(AsyncUnitOfWorkContext):
     ) -> None:
         self._started_at = self.transaction.connected_at or now()
         await super().__aexit__(kind, error, traceback)
+
+
+def _discard_edits(transaction: AsyncTransaction) -> None:
+    """Keep a later `update`, such as one that records the failure, from storing the edits of the failed block."""
+    if transaction.session is not None:
+        transaction.session.lifecycle.discard_edits()
+
+
+def _is_running(owner: object) -> bool:
+    """Return whether the caller is this task or thread."""
+    try:
+        return current_owner() == owner
+    except RuntimeError:  # The caller is a thread without an event loop.
+        return False
 
 
 def _not_opened(name: str, context: AsyncUnitOfWorkContext) -> NoReturn:

@@ -1,9 +1,9 @@
-"""Construct runtime entries, which stay outside the Session, and refuse a commit that would lose their edits."""
+"""Construct runtime entries, which stay outside the Session, and report their edits."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Literal
 
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
@@ -12,8 +12,9 @@ from mesh_storage._adapters.sqlalchemy import INIT_LISTENERS, get_listeners, ori
 from mesh_storage._util.callers import EDITING
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import READER
-from mesh_storage.models.inspection import attribute_names, key_names
+from mesh_storage.models.inspection import attribute_names
 from mesh_storage.models.runtime import LogEntry, Message
+from mesh_storage.models.shared_objects import check_not_shared
 
 
 def quick_constructor(model: Any) -> Callable[..., None]:
@@ -39,34 +40,19 @@ def quick_constructor(model: Any) -> Callable[..., None]:
     return __init__
 
 
-def note_assignment(state: InstanceState[Any], *_: object) -> None:
+def note_assignment(name: str, state: InstanceState[Any], value: object, *_: object) -> None:
     """Report an assignment to the transaction that has returned the entry, and let a retry undo it."""
+    check_not_shared(state)
     if (editing := EDITING.get()) is not None and state.key is not None and state.session_id is None:
-        editing.scopes.note_edit(state)
+        editing.scopes.note_edit(state, name, value)
+    note_flagged(state)
+
+
+def note_flagged(state: InstanceState[Any], *_: object) -> None:
+    """Report an edit, such as that of `flag_modified`, to the transaction that has returned the entry."""
     entry = state.obj()
-    if (reader := getattr(entry, READER, None)) is not None and (objects := reader()) is not None:
+    if callable(reader := getattr(entry, READER, None)) and (objects := reader()) is not None:
         objects.note_entry_edit(entry)
-
-
-class EditedEntries(dict[int, Any]):
-    """The entries with an assignment that no write has followed, by their `id()`."""
-
-    def forget_written(self, model: type, keys: Iterable[object], names: Collection[str] | None) -> dict[int, Any]:
-        """Remove and return the entries with these keys, if a write decides all their edited attributes."""
-        written = {key for key in keys if isinstance(key, str)}
-        key_name = key_names(model)[0]
-        return {
-            number: self.pop(number)
-            for number, entry in [*self.items()]
-            if entry.__class__ is model and isinstance(key := entry.__dict__.get(key_name), str) and key in written
-            if names is None or originals_of(instance_state(entry)).keys() <= {key_name, *names}
-        }
-
-    def check(self) -> None:
-        """Refuse the commit if an edit is left."""
-        for entry in self.values():
-            check_stored(entry)
-        self.clear()
 
 
 def check_stored(entry: object) -> None:
@@ -76,8 +62,13 @@ def check_stored(entry: object) -> None:
         # `+=` changes a list in place, and then assigns it.
         is_mutated = isinstance(original, (dict, list)) and original is state.dict.get(name)
         if is_mutated or state.attrs[name].history.has_changes():
-            field = f"{type(entry).__name__}.{name}"
-            is_fixed = isinstance(entry, (Message, LogEntry))
-            remedy = "a stored one cannot change, so" if is_fixed else "pass the entry to update(), or"
-            message = f"{field} was assigned, but not stored; {remedy} assign to a copy.copy() of it"
-            raise InvalidInputError(message, field=field)
+            raise refuse_edit(entry, name, "assigned")
+
+
+def refuse_edit(entry: object, name: str, edit: Literal["assigned", "changed in place"]) -> InvalidInputError:
+    """Return the error for an edit that no write has stored."""
+    field = f"{type(entry).__name__}.{name}"
+    is_fixed = isinstance(entry, (Message, LogEntry))
+    store = "a stored one cannot change, so" if is_fixed else "pass the entry to update(), or"
+    copy = "assign to a copy.copy() of it" if edit == "assigned" else "change a copy.deepcopy() of the value"
+    return InvalidInputError(f"{field} was {edit}, but not stored; {store} {copy}", field=field)

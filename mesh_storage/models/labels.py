@@ -6,8 +6,7 @@ SQLAlchemy's `MutableDict` is not used, because its load listener would take eve
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache
 from inspect import getattr_static
 from typing import Any, cast
@@ -17,7 +16,7 @@ from sqlalchemy.orm import InstrumentedAttribute
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import STATE, RenamedAttribute, get_annotations
-from mesh_storage.models.inspection import LABELS
+from mesh_storage.models.inspection import LABELS, is_labels
 
 MAX_LABELS = 64
 """The maximum number of labels on one node."""
@@ -32,7 +31,6 @@ def _track(change: Callable[..., Any]) -> Any:
     """Wrap a method of `dict` so that SQLAlchemy sees the change as an assignment, with the old value as history."""
 
     def tracked(labels: TrackedLabels, /, *args: Any, **kwargs: Any) -> Any:
-        labels.copied_to = None
         if labels.node is None:
             return change(labels, *args, **kwargs)
         attributes = vars(labels.node)
@@ -52,8 +50,6 @@ class TrackedLabels(dict[str, str]):
     """A dict that marks its node as modified when it changes. Copies and pickles of it are plain dicts."""
 
     node: object = None
-    copied_to: int | None = None
-    """The `id()` of the node object that got these labels from `put`, as long as they are unchanged."""
 
     __setitem__ = _track(dict[str, str].__setitem__)
     __delitem__ = _track(dict[str, str].__delitem__)
@@ -104,7 +100,6 @@ class LabelsAttribute:
         stored = cast("Any", value)
         labels = TrackedLabels(stored or ())
         labels.node = node
-        labels.copied_to = getattr(stored, "copied_to", None)
         if value is not None:  # Reading unset labels must not set them, or `put` would clear the stored labels.
             attributes[LABELS] = labels
         return labels
@@ -113,23 +108,14 @@ class LabelsAttribute:
         setattr(node, LABELS, {} if labels is None and instance_state(node).has_identity else labels)
 
 
-@contextmanager
-def keeping_stored_labels(nodes: Iterable[object]) -> Generator[None]:
-    """Surround a `put`, so that labels which an earlier `put` copied to an object still count as not given."""
-    unlabeled: list[object] = []
-    for node in nodes:
-        attributes = getattr(node, "__dict__", {})
-        if STATE in attributes and attributes[STATE].persistent:  # Its session knows whether the labels have changed.
-            continue
-        if getattr(attributes.get(LABELS), "copied_to", None) == id(node):
-            attributes[LABELS] = None
-        if attributes.get(LABELS) is None:
-            unlabeled.append(node)
-    yield
-    for node in unlabeled:
-        if (stored := vars(node).get(LABELS)) is not None:
-            vars(node)[LABELS] = labels = TrackedLabels(stored)
-            labels.copied_to = id(node)
+def copy_assigned_labels(entity: object) -> None:
+    """Give a node that has been written its own labels, because the caller may reuse the dict that it has assigned."""
+    attributes = vars(entity)
+    labels: Any = attributes.get(LABELS)
+    if labels is None or getattr(labels, "node", None) is entity:
+        return
+    if is_labels(instance_state(entity).mapper.columns.get(LABELS)):
+        attributes[LABELS] = dict(labels)
 
 
 def _declares_labels(base: type) -> bool:

@@ -178,7 +178,9 @@ def test_in_place_edit_is_stored_only_by_a_write(storage):
     storage.runtime_config.put("key", {"count": 0})
     assert edit(lambda uow, entry: uow.runtime_config.update(entry)) == 1
     assert edit(lambda uow, entry: uow.runtime_config.put("key", entry.value)) == 2
-    assert edit(lambda *_: None) == 2
+    with refused("ConfigEntry.value", "changed in place"):
+        edit(lambda *_: None)
+    assert storage.runtime_config.value("key") == {"count": 2}
 
 
 @pytest.mark.parametrize("criteria", [[], [Message.id == "1"]])
@@ -429,6 +431,8 @@ def test_long_loop_releases_its_entries_and_still_refuses_to_lose_an_assignment(
                 uow.node_states.update(entry)
             if step == "commit":
                 uow.commit()
+        for _ in range(2):  # The dropped entries are released when further ones need memory.
+            uow.node_states.list()
         assert last() is None
         uow.runtime_config.put("late", 1).value = 2
         with pytest.raises(InvalidInputError, match=r"ConfigEntry\.value was assigned"):

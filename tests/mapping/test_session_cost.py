@@ -35,7 +35,7 @@ def fetched_rows():
 def comparisons(monkeypatch):
     """Return a list that receives each JSON value that the session compares with its stored form."""
     compared, differs = [], tracker.differs
-    monkeypatch.setattr(tracker, "differs", lambda value, stored: compared.append(value) or differs(value, stored))
+    monkeypatch.setattr(tracker, "differs", lambda value, *rest: compared.append(value) or differs(value, *rest))
     return compared
 
 

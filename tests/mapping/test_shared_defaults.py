@@ -318,11 +318,12 @@ def test_mutable_dict_still_reports_its_changes(storage, define_site):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_object_keeps_the_value_that_the_caller_supplied(storage, define_site, way):
+def test_object_gets_a_copy_of_the_value_that_the_caller_supplied(storage, define_site, way):
     model = define_site(pickled_json(), default={})
-    data = {}
+    data = {"own": 1}
     (site, _) = add(storage, way, model(data=data), model())
-    assert site.data is data
+    data.clear()
+    assert site.data == {"own": 1}
 
 
 @pytest.fixture

@@ -153,7 +153,6 @@ def test_held_mesh_can_be_edited_after_set_join_key(storage, office, is_edited_b
     assert admitted(storage, office) == ["a guess"]
 
 
-@pytest.mark.xfail(strict=True, reason="a repository's statement renews the version of the object whose row it writes")
 def test_set_join_key_does_not_hide_the_change_of_another_writer(storage, office, raw):
     with storage.unit_of_work() as uow:
         held = uow.meshes.get(office.id)
@@ -164,7 +163,6 @@ def test_set_join_key_does_not_hide_the_change_of_another_writer(storage, office
             uow.commit()
 
 
-@pytest.mark.xfail(strict=True, reason="without autoflush, a repository's statement does not refresh the object")
 def test_held_mesh_can_be_edited_after_set_join_key_without_autoflush(storage, office):
     with storage.begin() as uow:
         session = unwrapped(uow.session)

@@ -285,14 +285,16 @@ def test_ordinary_rollbacks_and_closes_do_not_fail_the_commit(run):
     assert run(work) == {"order"}
 
 
-def test_close_outside_a_savepoint_keeps_flushed_rows_and_discards_pending_ones(run):
+@pytest.mark.parametrize("has_pending_row", [False, True])
+def test_close_outside_a_savepoint_keeps_flushed_rows_unless_it_discards_others(run, has_pending_row):
     async def work(uow):
         await call(uow, flush("flushed"))
-        uow.session.add(Item(key="pending"))
+        if has_pending_row:
+            uow.session.add(Item(key="pending"))
         await done(uow.session.close())
         assert not uow.session.in_transaction()
 
-    assert run(work) == {"flushed"}
+    assert run(work, raises=has_pending_row) == (set() if has_pending_row else {"flushed"})
 
 
 @each_block
@@ -323,7 +325,9 @@ def test_error_may_leave_with_session_and_its_savepoint(run, kind, how):
         await call(uow, flush("item"))
 
     # When the session closes, it cannot know that the error will also leave the block of `begin_nested`.
-    assert run(work, raises=kind == "begin_nested") == ({"order", "item"} if kind == "savepoint" else set())
+    # A failed flush has already rolled that savepoint back.
+    raises = kind == "begin_nested" and how != "flush"
+    assert run(work, raises=raises) == (set() if raises else {"order", "item"})
 
 
 @each_block
@@ -350,7 +354,7 @@ def test_error_of_with_session_may_be_caught_in_a_savepoint_without_writes(run, 
         ("return", True),
     ],
 )
-def test_close_of_a_begin_nested_that_was_not_committed_fails_the_commit(run, ending, in_savepoint):
+def test_close_of_a_begin_nested_that_is_still_open_fails_the_commit(run, ending, in_savepoint):
     def save(session):
         with suppress(AbandonError, IntegrityError), session:
             savepoint = session.begin_nested()
@@ -368,7 +372,8 @@ def test_close_of_a_begin_nested_that_was_not_committed_fails_the_commit(run, en
             await call(uow, save)
         await put(uow, "receipt")
 
-    assert run(work, raises=ending != "commit") == ({"order", "item", "receipt"} if ending == "commit" else set())
+    stored = {"commit": {"order", "item", "receipt"}, "failed flush": {"order", "receipt"}}.get(ending, set())
+    assert run(work, raises=not stored) == stored
 
 
 @each_block

@@ -6,6 +6,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable
+from operator import methodcaller
 
 import psycopg
 import pytest
@@ -81,7 +82,7 @@ def test_session_error_in_savepoint_rolls_back_only_that_savepoint(storage: Mesh
     assert stored(storage) == ["after", "before", "session after", "session before"]
 
 
-@pytest.mark.parametrize("end", [UnitOfWork.commit, UnitOfWork.rollback, lambda uow: uow.session.rollback()])
+@pytest.mark.parametrize("end", [methodcaller("commit"), methodcaller("rollback"), lambda uow: uow.session.rollback()])
 def test_commit_and_rollback_are_rejected_inside_savepoint(storage: MeshStorage, end: Work) -> None:
     with storage.begin() as uow, uow.savepoint():
         uow.state.put("goes on", b"")

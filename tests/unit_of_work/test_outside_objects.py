@@ -62,8 +62,9 @@ def test_update_shows_the_columns_that_another_client_has_changed(storage, accou
     deposit(raw)
     account.note = "edited"
     with storage.begin() as uow:
-        uow.repository(Account).update(account)
-        (uow.repository(Account).get(1) if reads_again else account).balance += 10
+        stored = uow.repository(Account).update(account)
+        assert account.balance == 150
+        (uow.repository(Account).get(1) if reads_again else stored).balance += 10
     assert accounts.get(1).balance == 160
 
 
@@ -133,20 +134,17 @@ def test_change_in_place_of_a_failed_savepoint_is_never_stored(storage, accounts
 
 
 @pytest.mark.parametrize("name", ["plain", "mutable"])
-def test_commit_stores_a_change_in_place_of_the_object_that_was_put(storage, accounts, name):
+def test_commit_stores_a_change_in_place_of_the_object_that_put_returns(storage, accounts, name):
     with storage.begin() as uow:
-        given = Account(id=1, note="put")
-        uow.repository(Account).put(given)
-        getattr(given, name)["n"] = 2
+        stored = uow.repository(Account).put(Account(id=1, note="put"))
+        getattr(stored, name)["n"] = 2
     assert getattr(accounts.get(1), name) == {"n": 2}
 
 
 def test_rejected_call_keeps_the_edits_of_other_objects(storage):
     _, other = storage.nodes.add_many([node("a"), node("b")])
     with storage.begin() as uow:
-        given = node("a")
-        uow.nodes.put(given)
-        given.port = 2
+        uow.nodes.put(node("a")).port = 2
         other.port = -1
         with suppress(InvalidInputError):
             uow.nodes.update(other)
@@ -159,17 +157,22 @@ def fail_before_update(uow, account, failures):
     uow.repository(Account).update(account)
 
 
-def fail_after_merge(uow, account, failures):
-    uow.session.merge(account).plain["n"] += 1
-    fail_once(failures)
-
-
-@pytest.mark.parametrize("work", [fail_before_update, fail_after_merge])
-def test_retry_does_not_repeat_a_change_in_place(storage, accounts, work):
+def test_retry_does_not_repeat_a_change_in_place(storage, accounts):
     account, failures = accounts.get(1), []
     with pytest.raises(InvalidInputError, match="a retry cannot undo"):
-        storage.run(lambda uow: work(uow, account, failures))
+        storage.run(lambda uow: fail_before_update(uow, account, failures))
     assert accounts.get(1).plain == {"n": 1}
+
+
+def test_retry_repeats_a_change_in_place_of_a_merged_object_from_the_start(storage, accounts):
+    account, failures = accounts.get(1), []
+
+    def work(uow):
+        uow.session.merge(account).plain["n"] += 1
+        fail_once(failures)
+
+    storage.run(work)
+    assert (account.plain, accounts.get(1).plain) == ({"n": 1}, {"n": 2})
 
 
 @pytest.mark.parametrize(("is_in_place", "expected_attempts"), [(True, 3), (False, 2)])

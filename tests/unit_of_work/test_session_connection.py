@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from operator import methodcaller
 from typing import Any
 
 import psycopg
@@ -39,8 +40,8 @@ every_way = pytest.mark.parametrize("how", [{}, {"timeout": 60}, {"isolation": "
 @pytest.mark.parametrize(
     "end",
     [
-        UnitOfWork.commit,
-        UnitOfWork.rollback,
+        methodcaller("commit"),
+        methodcaller("rollback"),
         lambda uow: uow.session.connection().commit(),
         lambda uow: uow.session.connection().rollback(),
     ],
@@ -59,7 +60,7 @@ def test_retained_session_connection_does_not_autocommit_after_commit_or_rollbac
 
 
 @every_way
-@pytest.mark.parametrize("end", [UnitOfWork.commit, UnitOfWork.rollback])
+@pytest.mark.parametrize("end", [methodcaller("commit"), methodcaller("rollback")])
 def test_retained_session_connection_writes_in_next_transaction_of_same_uow(
     alone: MeshStorage, end: Callable[[UnitOfWork], None], how: dict[str, Any]
 ) -> None:

@@ -102,8 +102,8 @@ def test_edit_sends_no_more_statements_than_a_session(storage, engine, raw, edit
     checks_for_moved_children = 0
     if edit.startswith("delete"):  # Each flush has one check. A lazy load in a loop flushes the preceding deletion.
         checks_for_moved_children = count if edit == "delete devices" and not (is_eager or is_held) else 1
-    elif edit == "clear" and is_held and is_eager:  # The readings from before the commit are read again.
-        checks_for_moved_children = 1
+    elif edit == "clear" and is_held and is_eager:  # The rows are locked, and two statements reload the readings.
+        checks_for_moved_children = 3
     assert rows == expected
     assert 0 < sent <= limit + checks_for_moved_children
 

@@ -87,8 +87,10 @@ class Snapshot:
         "_originals",
         "_parents",
         "_queued",
-        "fingerprints",
+        "assigned_by_others",
         "has_joined",
+        "info",
+        "is_edited_by_work",
         "is_inserted",
         "values",
     )
@@ -97,7 +99,11 @@ class Snapshot:
         self.has_joined = False
         """Whether the object has been passed to a write, or has joined the session."""
         self.is_inserted = False
-        self.fingerprints: Mapping[str, bytes] | None = None
+        self.is_edited_by_work = False
+        """Whether the thread or task of the transaction has edited the object."""
+        self.assigned_by_others: Mapping[str, Any] = _NOTHING
+        """The column values that other threads or tasks have assigned since the snapshot."""
+        self.info: Mapping[Any, Any] = _NOTHING
         self.values = values = state.dict.copy()
         del values[state.manager.STATE_ATTR]  # It is the weak key of this snapshot.
         self._key = state.key
@@ -126,6 +132,11 @@ class Snapshot:
                 del self._originals[name], self.values[name]
         elif is_removal and name in self._members and not any(member is known for known in self._members[name]):
             self._members[name].append(member)
+
+    def keep_assignment(self, name: str, value: Any) -> None:
+        """Make `restore` keep an assignment that followed the snapshot."""
+        self._originals.setdefault(name, self.values.get(name, LoaderCallableStatus.NO_VALUE))
+        self.values[name] = value
 
     def restore(self, state: _State) -> None:
         make_transient(state.obj())  # Unlike `expunge`, this does not cascade, and it also revives a deleted object.
@@ -258,6 +269,17 @@ class RelationshipChange:
             self.state.dict[self._name] = self._value
         else:
             self._set(current)
+
+    def exchange(self, former: State, other: State) -> None:
+        """Put another object in the place of a related one, without an event or a history."""
+        if not self.is_loaded or former not in self.current:
+            return
+        if isinstance(self._value, list):  # The caller may hold this collection.
+            members: list[Any] = self._value  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
+            position = [*map(instance_state, members)].index(former)
+            list.__setitem__(members, position, other.obj())  # pyright: ignore[reportUnknownMemberType]
+        else:
+            self._set([other if state is former else state for state in self.current])
 
     def _set(self, items: list[State]) -> None:
         objects = _objects(items)

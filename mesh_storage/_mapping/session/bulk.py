@@ -69,6 +69,16 @@ def update_many(
     return len(rows)
 
 
+def lock_versions(session: Session, model: ModelInfo[Any], criteria: Sequence[Any]) -> dict[Any, Any]:
+    """Lock the matching rows as an UPDATE would, and return their versions by identity key."""
+    given = Expressions(criteria)
+    version = getattr(model.model, preparer_of(model).columns.version or "")
+    query = sa.select(version, *model.key_attributes).where(*given.for_session(model.entities))
+    query = query.order_by(*model.key_attributes).with_for_update(of=model.mapper.primary_key[0], key_share=True)
+    rows = session.execute(query, execution_options=model.forced_plan if model.is_keyed(given.criteria) else {})
+    return {model.mapper.identity_key_from_primary_key(tuple(key)): stored for stored, *key in rows}
+
+
 def _has_one_table(model: ModelInfo[Any]) -> bool:
     return model.can_lock and all(
         mapper.persist_selectable is model.table for mapper in model.mapper.self_and_descendants

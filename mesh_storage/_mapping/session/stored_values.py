@@ -4,18 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy.orm import InstanceState, LoaderCallableStatus
+from sqlalchemy.orm import NO_VALUE, InstanceState, LoaderCallableStatus
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.mutation_tracking import get_documents, record_documents, restore_value
 from mesh_storage._mapping.related_objects import list_loadable, list_related
 from mesh_storage._mapping.write_values import preparer_of
 
 _State = InstanceState[Any]
+
+
+class _FormerDocument(NamedTuple):
+    """The fingerprint from which a rollback restores a value that was changed in place."""
+
+    form: bytes
 
 
 class StoredValues:
@@ -56,7 +63,7 @@ class StoredValues:
         """Remember the stored values of objects that are about to be written or refreshed."""
         self.is_used = self._has_flushed = True
         for state in map(instance_state, entities):
-            values = {**state.dict, **originals_of(state)}
+            values = {**state.dict, **originals_of(state), **_list_former_documents(state)}
             stored = {name: values[name] for name in values.keys() & state.mapper.column_attrs.keys()}
             self._before_write[state] = stored | self._before_write.get(state, {})
 
@@ -72,23 +79,30 @@ class StoredValues:
         for state in map(instance_state, entities):
             attributes = state.dict
             values = {name: attributes[name] for name in attributes.keys() & state.mapper.column_attrs.keys()}
-            for link in () if self._has_flushed else list_loadable(state.mapper):
-                if link.key in attributes:
+            for link in list_loadable(state.mapper):
+                if link.key in attributes and not self._has_flushed:
                     values[link.key] = list_related(attributes, link) if link.uselist else attributes[link.key]
             values |= {name: value for name, value in originals_of(state).items() if name in values}
-            values |= self._before_write.pop(state, {})
+            values |= _list_former_documents(state) | self._before_write.pop(state, {})
             known = {name: value for name, value in values.items() if not isinstance(value, LoaderCallableStatus)}
             self._before_rollback.setdefault(state, {}).update(known)
 
     def restore(self) -> None:
         """Make the objects that a rollback has expired readable again. Call this after detaching them."""
         saved = [(state.obj(), state, values) for state, values in [*self._before_rollback.items()]]
-        for is_relationship in (False, True):  # A dict or a set reads the columns of its members.
-            for entity, state, values in saved:
-                if entity is not None and state.detached:
-                    for name in values.keys() - state.dict.keys():
-                        if (name in state.mapper.relationships) is is_relationship:
-                            set_committed_value(entity, name, values[name])
+        detached = [(entity, state, values) for entity, state, values in saved if entity is not None and state.detached]
+        for entity, state, values in detached:
+            names = (values.keys() - state.dict.keys()).difference(state.mapper.relationships.keys())
+            for name in names:
+                value = values[name]
+                if isinstance(value, _FormerDocument) and (value := restore_value(value.form)) is NO_VALUE:
+                    continue
+                set_committed_value(entity, name, value)
+            if documents := model_of(state.class_).documents:
+                record_documents(state, names.intersection(documents))
+        for entity, state, values in detached:  # A dict or a set reads the columns of its members.
+            for name in (values.keys() - state.dict.keys()).intersection(state.mapper.relationships.keys()):
+                set_committed_value(entity, name, values[name])
         self._before_rollback.clear()
 
     def note_version(self, state: _State, *, is_committed: bool) -> None:
@@ -117,3 +131,8 @@ def _name_counter(state: _State) -> str | None:
     if state.mapper.version_id_col is None or not (model := model_of(state.class_)).counts_versions:
         return None
     return preparer_of(model).columns.version
+
+
+def _list_former_documents(state: _State) -> dict[str, _FormerDocument]:
+    originals = originals_of(state)
+    return {name: _FormerDocument(form) for name, (_, form) in get_documents(state).items() if name in originals}

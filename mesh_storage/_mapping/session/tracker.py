@@ -1,4 +1,4 @@
-"""Track what SQLAlchemy misses in a session: in-place JSON changes, rows that repositories write, and old values."""
+"""Track what SQLAlchemy misses in a session: in-place JSON changes, and the rows that repositories write."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decimal import Decimal
 from functools import cache, cached_property
 from typing import Any
 from uuid import UUID
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from sqlalchemy import Column, ColumnClause, TextClause, event
 from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
@@ -20,11 +20,13 @@ from sqlalchemy.sql import visitors
 
 from mesh_storage._adapters.sqlalchemy import expunge_alone, options_of, originals_of, populates_existing
 from mesh_storage._mapping.column_codecs import stored_type
-from mesh_storage._mapping.mutation_tracking import differs, fingerprint, is_mutable_type, record_fingerprints
+from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, record_documents
 from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
+from mesh_storage._mapping.session.shared_values import SharedValues
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
 from mesh_storage.models.inspection import is_labels
+from mesh_storage.models.labels import copy_assigned_labels
 
 _MIN_SWEEP_THRESHOLD = 1000
 """The minimum number of objects with JSON columns that are tracked before a cleanup runs.
@@ -57,15 +59,16 @@ class SessionTracker:
         place.
         """
         self._sweep_threshold = _MIN_SWEEP_THRESHOLD
+        self._sharing = SharedValues()
         self._compares_all = True
         self._next_query: ORMExecuteState | None = None
         self._volatile_columns: set[str] = set()
         """The names of the columns that may change when an in-place JSON change is flushed."""
 
     @cached_property
-    def _documents(self) -> WeakKeyDictionary[InstanceState[Any], dict[str, tuple[Any, bytes]]]:
-        """The last stored JSON values of each object, by its state, because a dataclass may be unhashable."""
-        return WeakKeyDictionary()
+    def _tracked(self) -> WeakSet[InstanceState[Any]]:
+        """The states of the objects that have such a value. The objects themselves may be unhashable."""
+        return WeakSet()
 
     @cached_property
     def _silent(self) -> WeakSet[InstanceState[Any]]:
@@ -74,28 +77,38 @@ class SessionTracker:
 
     def note(self, entity: object, reloaded: Collection[str] | None = None) -> None:
         """Record an object's current JSON values, or only the `reloaded` ones, which must match the stored values."""
-        values = vars(entity)
         state = instance_state(entity)
         self._mappers.add(state.mapper)
         names = _follow_mutable_attributes(state.mapper)
         if not names:
             self.plain_mappers.add(state.mapper)
             return
-        documents = {} if reloaded is None else self._documents.get(state, {})
-        for name in names:
-            if values.get(name) is not None and (reloaded is None or name in reloaded):
-                documents[name] = values[name], fingerprint(values[name])
+        documents = record_documents(state, names if reloaded is None else filter(reloaded.__contains__, names))
         if documents:
-            self._documents[state] = documents
+            self._tracked.add(state)
             self.has_documents = True
-            # Record the fingerprints for repositories too, because the object may later be passed to a repository.
-            record_fingerprints(entity, {name: form for name, (_, form) in documents.items()})
             self._volatile_columns |= _volatile_columns(state.mapper)
-            if not all(_reports_changes(value) for value, _ in documents.values()):
-                self._silent.add(state)
+            for value, _ in documents.values():
+                self._sharing.add(value)
+                if not _reports_changes(value):
+                    self._silent.add(state)
             self._kept.append(entity)
             if len(self._kept) > self._sweep_threshold:
                 self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
+
+    def note_attached(self, entity: object) -> None:
+        """Record an object from outside. The values that it has changed keep the fingerprints of their last read."""
+        state = instance_state(entity)
+        self.note(entity, state.dict.keys() - originals_of(state).keys())
+
+    def note_written(self, entity: object) -> None:
+        """Record an object that a flush has written, and untie its values from those that the caller may reuse."""
+        state = instance_state(entity)
+        for name in _follow_mutable_attributes(state.mapper):
+            if state.dict.get(name) is not None:
+                self._sharing.untie(state, name)
+        copy_assigned_labels(entity)
+        self.note(entity)
 
     def sweep(self, *, collects: bool = False) -> list[tuple[object, str]]:
         """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
@@ -105,7 +118,8 @@ class SessionTracker:
         self._kept.clear()
         if collects:
             gc.collect()
-        self._kept += _list_objects(self._documents)
+        self._kept += _list_objects(self._tracked)
+        self._sharing.keep_only(map(instance_state, self._kept))
         self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self._kept))
         return changed
 
@@ -115,11 +129,15 @@ class SessionTracker:
             return
         for entity in _list_objects(self._silent) if entities is None else entities:
             values = vars(entity)
-            for name, (value, stored) in self._documents.get(instance_state(entity), {}).items():
+            state = instance_state(entity)
+            if state not in self._tracked:
+                continue
+            for name, (value, stored) in get_documents(state).items():
                 # Also check attributes that have been reassigned. If a value is modified in place and an equal value is
                 # then assigned, SQLAlchemy sees no change.
-                is_current = values.get(name) is value or name in originals_of(instance_state(entity))
-                if is_current and name in values and (differs(value, stored) or _has_other_types(values[name], value)):
+                if name not in values or (values[name] is not value and name not in originals_of(state)):
+                    continue
+                if differs(value, stored, state.mapper.columns[name].type) or _has_other_types(values[name], value):
                     yield entity, name
 
     def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
@@ -182,6 +200,10 @@ class SessionTracker:
         stored = self._session.identity_map.keys()
         keys = (key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key)))
         return self._with_identities(statement, list(keys))
+
+    def has_loaded(self, mapper: Mapper[Any]) -> bool:
+        """Return whether the session may have an object of this model, or of its base classes or subclasses."""
+        return any(map(mapper.common_parent, self._mappers))
 
     def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
         classes = self._identity_classes(statement) if identities else ()

@@ -21,6 +21,7 @@ from mesh_storage.aio._concurrency.primitives import AsyncPeriodicTask, wait_for
 from mesh_storage.aio._postgres.pool import WaitersBusyError
 from mesh_storage.errors import ClosedError, CompactedError, MeshStorageError
 from mesh_storage.models import ConfigEntry, StateEntry
+from mesh_storage.models.shared_objects import mark_shared
 
 _MIN_EXPIRY_DELAY_S = 0.05
 """Entries that expire within this time share one poll, and one copy of their table."""
@@ -174,6 +175,8 @@ class AsyncMirror(Mirrored):
             for change in part.changes:
                 entries = self._copy_once(updated, change.aggregate)
                 has_changed = has_changed or not _is_same_version(entries.get(change.key), change.entry)
+                if change.entry is not None:
+                    mark_shared(change.entry)
                 entries.take(change.key, change.entry)
                 self._expiries.note(change.aggregate, change.key, change.entry)
             if part.more:

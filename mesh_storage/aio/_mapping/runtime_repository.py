@@ -2,10 +2,8 @@
 
 import builtins
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable
-from functools import partial
 from operator import itemgetter
 from typing import Any
-from weakref import ref
 
 from mesh_storage._call_modes import autocommits, reads
 from mesh_storage._mapping import validation
@@ -90,13 +88,11 @@ class AsyncRepository[M: Base]:
 
     def _note_write(self, keys: Iterable[object], names: Collection[str] | None = None) -> None:
         """Accept the edits of these attributes, by default all, because the caller has decided their values."""
-        if edited := self._transaction.objects.edited_entries:
-            written = edited.forget_written(self._statements.model, keys, names)
-            self._transaction.objects.scopes.on_savepoint_rollback(partial(edited.update, written))
+        if (entries := self._transaction.objects.entries) is not None:
+            entries.accept_keys(self._statements.model, keys, names)
 
     def _load_many(self, rows: list[Row]) -> Iterable[M]:
-        objects = self._transaction.objects
-        return self._statements.load.many(rows, ref(objects) if objects.is_callers else None)
+        return self._transaction.objects.load_entries(self._statements.load, rows)
 
     async def _fetch_value(self, statement: Statement, **parameters: object) -> Any:
         row = await self._transaction.fetch_one(statement, parameters)

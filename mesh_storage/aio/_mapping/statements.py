@@ -22,9 +22,12 @@ from mesh_storage._mapping.criteria_cache import Bound, Criterion
 from mesh_storage._mapping.eager_loading import Related
 from mesh_storage._mapping.model_info import ForUpdate, ModelInfo
 from mesh_storage._mapping.pagination import KeysetPosition, Listing
-from mesh_storage._mapping.related_objects import list_members
+from mesh_storage._mapping.related_objects import list_cascade, list_members
 from mesh_storage._mapping.session import bulk
+from mesh_storage._mapping.session.cascades import reload_cascades
+from mesh_storage._mapping.session.conflicts import check_parents
 from mesh_storage._mapping.session.reader import Reader
+from mesh_storage._mapping.session.stale_versions import name_version
 from mesh_storage._mapping.session.writing import check_cascade
 from mesh_storage._mapping.write_values import Sent, preparer_of
 from mesh_storage._postgres.error_translation import QUOTED
@@ -164,13 +167,25 @@ class AsyncSessionCalls[M]:
                 return True
             if cascade and given is not None and not is_own:
                 check_cascade(session, given)
+            if is_own:
+                check_parents(session, session.outdated, given)
             expected = None if given is None else preparer.find_expected_version(given)
+            with session.outdated.keeping_versions():  # A rejected deletion must not renew the session's object.
+                return delete_row(session, expected)
+
+        def delete_row(session: AsyncJoinedSession, expected: object) -> bool:
+            known = session.identity_map.get(self._model.mapper.identity_key_from_primary_key(tuple(key)))
+            if cascade and known is not None:  # The read below would drop the children that a filter now hides.
+                reload_cascades(session, session.outdated, {instance_state(known)}, only_outdated=True)
             entity = Reader(session, self._model, for_update=True).find(key)
             if entity is None:
                 return False
             preparer.check_version(expected, vars(entity))
-            session.outdated.unload_cascades([entity] if cascade else [], only_outdated=False)
-            session.outdated.relationships.discard(instance_state(entity))
+            if cascade:
+                reload_cascades(session, session.outdated, {instance_state(entity)}, only_outdated=False)
+                children = list_cascade({instance_state(entity)}) - {instance_state(entity)}
+                session.outdated.renew_columns({*filter(name_version, children)})  # Only the given version counts.
+            session.outdated.note_relationships_read([instance_state(entity)])
             with session.json_tracker.flushing_only(()):
                 bulk.delete_objects(session, [entity], cascade=cascade)
             return True
@@ -201,10 +216,12 @@ class AsyncSessionCalls[M]:
         def update(session: AsyncJoinedSession) -> int:
             session.flush()
             written = set[Any]() if session.identity_map else None
-            count = bulk.update_many(session, model, criteria, values, written)
-            if written and not model.has_plain_key:
-                written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
-            session.session_rows.read_keys_again(written or ())
+            with session.outdated.keeping_versions():
+                stale = session.session_rows.lock_matching(model, criteria)
+                count = bulk.update_many(session, model, criteria, values, written)
+                if written and not model.has_plain_key:
+                    written.update(filter(model.may_differ_from_stored, session.identity_map.keys()))
+                session.session_rows.read_keys_again(written or (), stale)
             return count
 
         with naming_field(self._transaction, model, [assigned]):
@@ -339,16 +356,20 @@ class AsyncJoiningReader[M](AsyncPrecompiledReader[M]):
     async def _load_objects(self, rows: Sequence[Row], load: Sequence[Any], for_update: ForUpdate) -> list[M]:
         if not rows:
             return []
-        outdated = session_of(self._transaction).outdated
+        session = session_of(self._transaction)
+        outdated = session.outdated
         entities = [*self._build(self._model, rows, for_update)]
         if not load and not outdated.relationships:
             return entities
         states = {*map(instance_state, entities)}
         requested = [(state, link) for state in states for link in load]
-        with outdated.reloading(requested):
+        request = session.queries.request(requested)
+        with request.loading():
             await self._load_related(entities, load, for_update)
+        footprint = self._model.read_footprint
+        if request.doubts:
+            await _call_translated(self._transaction, footprint, request.resolve_doubts)
         if not outdated.relationships.isdisjoint(states | list_members(requested)):
-            footprint = self._model.read_footprint
             await _call_translated(self._transaction, footprint, lambda: outdated.renew(states, current={*requested}))
         return entities
 

@@ -34,6 +34,7 @@ async def abandon(transaction: AsyncTransaction) -> None:
     if transaction.session is not None:
         await call_sqlalchemy(transaction.session.lifecycle.end)
     transaction.objects.undo(is_last=True)
+    _release_references(transaction)
 
 
 async def close(transaction: AsyncTransaction) -> bool:
@@ -53,8 +54,15 @@ async def close(transaction: AsyncTransaction) -> bool:
                 transaction.mark_released()
             if session is not None:
                 await call_sqlalchemy(session.lifecycle.end)
+            _release_references(transaction)
         if is_exclusive and transaction.is_idle():
             await connection.unshare(is_changed=transaction.needs_reset())
         if is_exclusive and transaction.is_idle() and connection.events.needs_checkin:
             await call_sqlalchemy(connection.events.check_in, True)
     return is_exclusive and transaction.is_idle()
+
+
+def _release_references(transaction: AsyncTransaction) -> None:
+    """Free the caller's data at once, because the transaction and its session form a reference cycle."""
+    transaction.commits.settle_with(None)
+    transaction.objects.close()

@@ -33,13 +33,13 @@ async def prepare_commit(transaction: AsyncTransaction) -> None:
     transaction.savepoints.check_none_open()
     if not transaction.commits.is_last:
         transaction.commits.check_allowed(by_session=False)
-    if transaction.objects.edited_entries and not transaction.has_failed():
-        transaction.objects.edited_entries.check()
-    session = transaction.session
-    if session is None or transaction.has_failed():
+    if transaction.has_failed():
         return
-    if session.is_exposed or session.lifecycle.needs_preparation():
+    session = transaction.session
+    if session is not None and (session.is_exposed or session.lifecycle.needs_preparation()):
         await transaction.in_session(session.lifecycle.prepare_commit)
+    else:
+        transaction.objects.check_edits()
 
 
 async def commit(transaction: AsyncTransaction) -> None:
@@ -52,7 +52,7 @@ async def commit(transaction: AsyncTransaction) -> None:
     is_plain = (
         transaction.commits.is_last
         and transaction.session is None
-        and transaction.objects.edited_entries is None
+        and transaction.objects.entries is None
         and not transaction.savepoints.depth
     )
     if not is_plain or transaction.state is not OPEN or transaction.process.is_inherited:
@@ -142,8 +142,8 @@ async def _check_writes_are_whole(transaction: AsyncTransaction) -> None:
     if transaction.connection.has_lost_writes:
         await transaction.rollback()
         raise MeshStorageError(
-            "closing the session inside a savepoint, or the rollback of another Session, has discarded some of "
-            "the writes, so nothing was committed; close the session after the block, and give another Session "
+            "closing the session, or the rollback of another Session, has discarded some of the changes, so nothing "
+            "was committed; close the session only after a flush and outside begin_nested(), and give another Session "
             "join_transaction_mode='create_savepoint'"
         )
 

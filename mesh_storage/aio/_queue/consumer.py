@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any
 from weakref import WeakMethod
 
-from mesh_storage._mapping.mutation_tracking import RetriedValues
+from mesh_storage._mapping.caller_objects import CallerObjects
+from mesh_storage._mapping.retried_values import RetriedValues
 from mesh_storage._postgres.channels import choose_receiver_channels
 from mesh_storage._postgres.transaction.options import TransactionOptions
 from mesh_storage._postgres.transaction.retry import (
@@ -280,7 +281,7 @@ class AsyncConsumer:
                     if await self._may_repeat(conflicts, error):
                         restore_messages(call.deliveries)
                         call.retried = call.retried or RetriedValues()
-                        call.retried.note_failure(context.transaction.objects.restored if started else ())
+                        call.retried.prepare_retry(context.transaction.objects if started else CallerObjects())
                         continue
                 await self._fail(first, error, lost=lost)
                 return []
@@ -312,7 +313,7 @@ class AsyncConsumer:
         if transaction.commits.refusal is not None:
             raise transaction.commits.refusal
         if call.retried is not None:
-            call.retried.check(transaction.objects.scopes.changed_in_place)
+            call.retried.check(transaction.objects)
         del CURRENT_CALL[transaction]
         if transaction.options.has_snapshot:
             following = None  # Its lease may have been extended since the snapshot.

@@ -8,22 +8,22 @@ from itertools import chain
 from typing import Any
 
 from sqlalchemy import event
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
 from mesh_storage._mapping.model_info import model_of
-from mesh_storage._mapping.session.reloading import OutdatedObjects
+from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
+from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.session.stale_versions import get_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
-from mesh_storage._mapping.write_values import check_assigned_versions, mark_replacements, preparer_of
+from mesh_storage._mapping.write_values import forget_omitted, mark_replacements, preparer_of
 from mesh_storage._postgres.statement import Parameters, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
-from mesh_storage.errors import InvalidInputError, MeshStorageError, StaleVersionError
-
-_State = InstanceState[Any]
+from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, StaleVersionError
 
 _MAX_FLUSHES = 100
 
@@ -48,13 +48,14 @@ class AsyncFlusher:
         self._outdated = outdated
         self._stored = stored
         self._flushed: Sequence[Any] = ()
+        self._is_refused = False
 
     def may_have_changes(self) -> bool:
         return self._tracker.has_documents or self.has_pending_changes()
 
     def has_pending_changes(self) -> bool:
         """Return whether a flush may have something to write, apart from in-place JSON changes."""
-        return not is_clean(self._session) or self._transaction.objects.has_resumed_objects
+        return not is_clean(self._session)
 
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
@@ -84,33 +85,28 @@ class AsyncFlusher:
         raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
 
     def flush_changes(self, objects: Sequence[Any] | None) -> None:
-        if self._session.in_nested_transaction():
+        """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue."""
+        session = self._session
+        if session.in_nested_transaction():
             check_awaited()  # The flush would fail, and SQLAlchemy would forget the savepoint without rolling it back.
-        new = [*self._session.new]
-        deleted = [*self._session.deleted]
-        changed = [*self._session.dirty]
-        self._outdated.prepare_flush(changed)
-        options = self._transaction.options
-        if options.read_only:
-            for entity in chain(new, deleted, filter(self._session.is_modified, changed)):
-                options.check_writable(entity)
-        # If a value is invalid, nothing has been sent, so the caller may correct it and continue.
-        if not (has_listeners := bool(events_of(self._session).before_flush)):
-            _validate(chain(new, changed))
-        self._stored.note_written(changed)
-        if new or deleted:
-            self._stored.added_or_deleted.update(map(instance_state, chain(new, deleted)))
-            mark_replacements(new, deleted)
-        compared = frozenset(map(_get_key_and_version, chain(changed, deleted)))
+        changed = [*session.dirty]
+        deleted = [*session.deleted]
+        self._record_changes([*session.new], changed, deleted)
+        versions = {state: get_version(state) for state in map(instance_state, changed)}
+        compared = frozenset((state.key, get_version(state)) for state in map(instance_state, chain(changed, deleted)))
         was_flushing = self._outdated.set_flushing(True)
-        autoflush, self._session.autoflush = self._session.autoflush, False  # A listener may call a repository.
-        if has_listeners:  # They may still convert or assign values, so the check comes last.
-            event.listen(self._session, "before_flush", self._validate_changes)
+        autoflush, session.autoflush = session.autoflush, False  # A listener may call a repository.
+        has_listeners = bool(events_of(session).before_flush)
+        if has_listeners:  # They may still convert or assign values, so the checks come last.
+            event.listen(session, "before_flush", self._check_after_listeners)
         try:
-            check_assigned_versions(chain(changed, deleted))
             self._flushed = changed  # An equal assignment replaces a JSON value too.
+            if not has_listeners:
+                self._check(changed, deleted)
             self._inherited.flush(objects)
-            self._follow_flush(changed)
+            for entity in self._flushed:
+                self._tracker.note_written(entity)
+            self._outdated.renew_other_classes(versions)
         except BaseException as error:
             failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
             self._note_failed_flush(failure)
@@ -119,29 +115,49 @@ class AsyncFlusher:
             raise failure from error
         finally:
             if has_listeners:
-                event.remove(self._session, "before_flush", self._validate_changes)
+                event.remove(session, "before_flush", self._check_after_listeners)
             self._flushed = ()
+            self._is_refused = False
             self._outdated.set_flushing(was_flushing)
             if not self._transaction.is_waiting:
                 self._transaction.connection.is_flushing = was_flushing
-            self._session.autoflush = autoflush
+            session.autoflush = autoflush
 
-    def _follow_flush(self, changed: list[Any]) -> None:
-        for entity in self._flushed:
-            self._tracker.note(entity)
-        self._outdated.renew_other_classes(changed)
+    def _record_changes(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
+        options = self._transaction.options
+        if options.read_only:
+            for entity in chain(new, deleted, filter(self._session.is_modified, changed)):
+                options.check_writable(entity)
+        self._stored.note_written(changed)
+        for entity in changed:
+            forget_omitted(instance_state(entity))
+        if new or deleted:
+            self._stored.added_or_deleted.update(map(instance_state, chain(new, deleted)))
+            mark_replacements(new, deleted)
+
+    def _check_after_listeners(self, *_: object) -> None:
+        flag_all(self._tracker.changed_in_place(self._session.dirty))
+        self._check([*self._session.dirty], [*self._session.deleted])
+
+    def _check(self, changed: list[Any], deleted: list[Any]) -> None:
+        outdated = self._outdated
+        for entity in chain(self._session.new, changed):
+            preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
+        check_assigned_versions(self._session, outdated, chain(changed, deleted))
+        if outdated.columns or outdated.relationships or outdated.unverified:
+            try:
+                check_flush(self._session, outdated, changed, deleted)
+            except ConflictError:
+                self._is_refused = True
+                raise
 
     def _note_failed_flush(self, failure: BaseException) -> None:
-        is_untouched = self._session.is_active and isinstance(failure, InvalidInputError)
+        is_untouched = self._session.is_active and (self._is_refused or isinstance(failure, InvalidInputError))
         # Inside a savepoint that the caller has created, SQLAlchemy rolls back only that one, so the work can continue.
         if not is_untouched and (self._transaction.savepoints.depth or not self._session.in_nested_transaction()):
             # Without `await`, the next call raises before it has recorded anything.
             fail_if_inactive(self._session, self._transaction)
             call_back(self._transaction.note_failure(failure))
-
-    def _validate_changes(self, *_: object) -> None:
-        flag_all(self._tracker.changed_in_place(self._session.dirty))
-        _validate(chain(self._session.new, self._session.dirty))
 
     def note_flush(self) -> None:
         if events_of(self._session).before_flush:  # A listener may have changed further objects.
@@ -153,21 +169,6 @@ class AsyncFlusher:
                     field = f"{type(entity).__name__}.{name}"
                     message = f"a before_update listener has changed {field} in place; call flag_modified there"
                     raise InvalidInputError(message, field=field)
-
-
-def _validate(entities: Iterable[Any]) -> None:
-    for entity in entities:
-        preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
-
-
-def _get_key_and_version(entity: Any) -> tuple[object, object]:
-    """Return an object's identity key and version. The version is False if the model has no version column."""
-    state = instance_state(entity)
-    column = state.mapper.version_id_col
-    if column is None:
-        return state.key, False
-    name = state.mapper.get_property_by_column(column).key
-    return state.key, originals_of(state).get(name, state.dict.get(name))
 
 
 def fail_if_inactive(session: Session, transaction: AsyncTransaction) -> bool:

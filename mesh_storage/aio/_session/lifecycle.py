@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import logging
-from itertools import chain
 from typing import Any
 
 from sqlalchemy import inspect
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
-from mesh_storage._adapters.sqlalchemy import autobegin, events_of, mark_prepared
+from mesh_storage._adapters.sqlalchemy import autobegin, events_of, expunge_alone, mark_prepared, parents_of
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import drop_contradicted
-from mesh_storage._mapping.session.reloading import OutdatedObjects, list_stored_attributes
+from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.session.reloading import list_stored_attributes
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.session.writing import attach_restored
@@ -52,6 +52,7 @@ class AsyncSessionLifecycle:
         self._rows = rows
         self._flusher = flusher
         self._nested = nested
+        self._discards_edits = False
         self._is_prepared = False
         self._is_following_commit = False
         self._following_rollback = False
@@ -73,7 +74,7 @@ class AsyncSessionLifecycle:
         if self._is_prepared or fail_if_inactive(self._session, self._transaction):
             return
         flag_all(self._tracker.sweep())
-        self._transaction.objects.scopes.resume_changed()
+        self._transaction.objects.check_edits()
         while (nested := self._session.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
         if emit := events_of(self._session).before_commit:
@@ -81,13 +82,15 @@ class AsyncSessionLifecycle:
             emit(self._session)
             fail_if_inactive(self._session, self._transaction)
             self._session.flush()  # A listener may have changed JSON in place.
+            self._transaction.objects.check_edits()
         if self._flusher.has_pending_changes():
             with self._tracker.flushing_only(()):
                 self._session.flush()
             self._flusher.flush_until_clean()
         self._nested.load_expired()
         if self._transaction.connection.has_written:
-            drop_contradicted(self._session, self._outdated.renew_columns)
+            with self._outdated.keeping_versions():
+                drop_contradicted(self._session, self._outdated.renew_columns)
         if emit:
             # SQLAlchemy would call the listeners again, after the COMMIT.
             mark_prepared(self._session.get_transaction())
@@ -136,6 +139,7 @@ class AsyncSessionLifecycle:
 
     def _roll_back_objects(self) -> None:
         self._stored.added_or_deleted.clear()
+        self._outdated.note_rollback()
         if not self._session.is_active:
             # SQLAlchemy has already rolled back, and would warn about changes made since then.
             self._expunge_each([*self._session.new, *self._session.dirty, *self._session.deleted])
@@ -175,27 +179,37 @@ class AsyncSessionLifecycle:
             self._session.expunge_all()
             self._stored.restore()
             return
-        for entity in attach_restored(self._session, self._transaction.objects.scopes, restored):
+        for entity in attach_restored(self._session, self._transaction.objects, restored):
             self._session.expire(entity, list_stored_attributes(instance_state(entity)))
         # Primary keys cannot be outdated, so asyncio can read them too.
         for entity in self._session.identity_map.values():
             for name, value in zip(model_of(type(entity)).keys, instance_state(entity).identity or (), strict=True):
                 set_committed_value(entity, name, value)
 
+    def discard_edits(self) -> None:
+        """Make the rollback undo the edits that are still pending too, because the block has raised."""
+        self._discards_edits = True
+
     def detach(self) -> None:
         """Expunge objects so that they stay readable, because a rollback would expire all their attributes.
 
-        New and deleted objects stay in the session. Modified objects also stay if the commit may have succeeded despite
-        an error.
+        The objects that the rollback has to restore stay: new, deleted and written ones, and the edited ones if the
+        block has raised.
         """
-        if self._transaction.connection.has_written:
-            self._stored.void_unconfirmed_versions(self._session.identity_map.values())
-        in_doubt = self._transaction.failure is not None and self._transaction.failure.committed != "no"
-        self._stored.added_or_deleted.update(
-            map(inspect, chain(self._session.dirty if in_doubt else (), self._session.deleted))
-        )
-        unwritten = (entity for entity in self._session.identity_map.values() if not self._stored.is_written(entity))
-        self._expunge_each([entity for entity in unwritten if inspect(entity) not in self._stored.added_or_deleted])
+        session = self._session
+        transaction = self._transaction
+        if transaction.connection.has_written:
+            self._stored.void_unconfirmed_versions(session.identity_map.values())
+        kept = self._stored.added_or_deleted
+        kept.update(map(instance_state, session.deleted))
+        if self._discards_edits or (transaction.failure is not None and transaction.failure.committed != "no"):
+            flag_all(change for change in self._tracker.sweep() if change[0] in session)
+            kept.update(map(instance_state, session.dirty))
+            for state in map(instance_state, session.identity_map.values()):
+                parents_of(state).clear()  # A later write would still delete a child whose removal is discarded.
+        for entity in session.identity_map.values():
+            if not self._stored.is_written(entity) and instance_state(entity) not in kept:
+                expunge_alone(session, entity)
 
     def _expunge_each(self, entities: list[Any]) -> None:
         for entity in entities:

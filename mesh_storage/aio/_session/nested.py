@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import events_of, parents_of
+from mesh_storage._mapping.detached_objects import CLOSED
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
-from mesh_storage._mapping.session.reloading import (
-    OutdatedObjects,
-    list_current_columns,
-    list_stored_attributes,
-    reload_columns,
-)
+from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
+from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.session.reloading import list_current_columns, list_stored_attributes, reload_columns
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.session.writing import attach_restored
 from mesh_storage._mapping.snapshots import Scope
@@ -45,19 +43,22 @@ class AsyncNestedTransactions:
         """The session's nested transaction for each savepoint of the unit of work, keyed by nesting depth."""
         self._scopes: dict[SessionTransaction, Scope] = {}
         """The scope of each savepoint that the caller opened through the session."""
-        self._rolled_back: SessionTransaction | None = None
+        self._rolled_back: tuple[SessionTransaction, bool] | None = None
+        """The last of those that was rolled back, and whether it had written."""
         self._writes_before: dict[SessionTransaction, int] = {}
         """The connection's `pending_writes` when each nested transaction sent its SAVEPOINT."""
         self._is_closing = False
         """Whether `close` has left the session's transaction open for the sake of a `savepoint()` block."""
-        self.to_reload: Collection[Loaded] = ()
-        """The relationships that were loaded before the rollback of a savepoint."""
+        self._has_ended = False
+        self.to_reload: dict[Loaded, LoadFilter] = {}
+        """The relationships that were loaded before the rollback of a savepoint, with their filters."""
 
     def begin_for_caller(self) -> SessionTransaction:
         """Begin the savepoint of `begin_nested()` at once, so that it also covers the writes of repositories."""
         started = self._inherited.begin(nested=True)
         self._session.connection()
         self._scopes[started] = self._transaction.objects.scopes.enter()
+        self._outdated.enter_savepoint()
         return started
 
     def note_connection(self, innermost: SessionTransaction) -> None:
@@ -73,12 +74,13 @@ class AsyncNestedTransactions:
         if savepoint in self._scopes:
             self._undo_nested(savepoint)
         states = [*map(instance_state, self._session.identity_map.values())]
-        self.to_reload = list_loaded(states)
+        self.to_reload |= find_filters(list_loaded(states))
         for state in states:  # SQLAlchemy would still delete a child whose removal is rolled back.
             parents_of(state).clear()
 
     def forget_all(self) -> None:
         """Forget the savepoints that were left open at the end of the block."""
+        self._has_ended = True
         self._followed.clear()
         self._writes_before.clear()
 
@@ -96,16 +98,18 @@ class AsyncNestedTransactions:
             with self._tracker.flushing_only(self._tracker.changed_in_place()):
                 nested.commit()
         self.leave_savepoint(None)
-        if not self._followed:
+        self._stop_recording_reads()
+
+    def _stop_recording_reads(self) -> None:
+        if not self._followed and not self._scopes:
             self._outdated.leave_savepoints()
 
     def leave_savepoint(self, error: BaseException | None) -> None:
         """End the nested transaction of the innermost savepoint. It is rolled back if `error` is given."""
         if (nested := self._followed.pop(self._transaction.savepoints.depth, None)) is None:
             return
-        is_closed = (
-            self._is_closing and not self._session.identity_map
-        )  # Otherwise, the caller has used the session again.
+        # If the session has objects, the caller has used it again after closing it.
+        is_closed = self._is_closing and not self._session.identity_map
         nested.__exit__(None if error is None else type(error), error, None)
         if self._is_closing and not self._followed:
             self._is_closing = False
@@ -119,45 +123,48 @@ class AsyncNestedTransactions:
             emit(self._session, self._session.get_transaction(), connection)
 
     def _undo_nested(self, savepoint: SessionTransaction) -> None:
-        self._rolled_back = savepoint
         connection = self._transaction.connection
         writes_before = self._writes_before.pop(savepoint, 0)
-        if connection.pending_writes > writes_before:
-            connection.pending_writes = writes_before
-            self._writes_before[savepoint] = -1  # After a failed flush, `close` must still report these writes.
+        self._rolled_back = savepoint, connection.pending_writes > writes_before
+        connection.pending_writes = min(connection.pending_writes, writes_before)
 
     def note_end(self, ended: SessionTransaction) -> None:
         """Leave the scope of a savepoint that the caller has opened through the session."""
         self._writes_before.pop(ended, None)
-        if ended in self._scopes:
-            scopes = self._transaction.objects.scopes
-            if ended is self._rolled_back:
-                self.continue_after_savepoint(scopes.undo_savepoint(self._scopes.pop(ended)), has_written=False)
-            else:
-                scopes.keep(self._scopes.pop(ended))
+        if (scope := self._scopes.pop(ended, None)) is None:
+            return
+        scopes = self._transaction.objects.scopes
+        rolled_back, has_written = self._rolled_back or (None, False)
+        if ended is rolled_back:
+            self.continue_after_savepoint(scopes.undo_savepoint(scope), has_written=has_written)
+        else:
+            scopes.keep(scope)
+            self._stop_recording_reads()
 
     def continue_after_savepoint(self, restored: list[Any], *, has_written: bool) -> None:
         """Expire the objects that may show the writes of a failed savepoint. SQLAlchemy knows only the flushed ones."""
-        states = {*map(instance_state, attach_restored(self._session, self._transaction.objects.scopes, restored))}
-        states.update(self._outdated.read_in_savepoint or () if has_written else ())
-        self.to_reload = {*self.to_reload, *list_loaded(states)}
+        states = {*map(instance_state, attach_restored(self._session, self._transaction.objects, restored))}
+        if has_written:
+            states.update(self._outdated.read_in_savepoint or ())
+        self.to_reload |= find_filters(list_loaded(states))
         for state in states:
             if state.session is self._session and state.persistent:
                 self._session.expire(state.obj(), list_stored_attributes(state))
-        if not self._followed:
-            self._outdated.leave_savepoints()
+        self._stop_recording_reads()
 
     def load_expired(self) -> None:
         """Load what a flush or a rollback has expired, so that it can be read under asyncio and after the block."""
         states = map(instance_state, self._session.identity_map.values())
         if expired := [state.obj() for state in states if state.expired_attributes and _list_expired(state)]:
             reload_columns(self._session, expired, _list_expired)
-        loaded, self.to_reload = self.to_reload, ()
+        loaded, self.to_reload = self.to_reload, {}
         if loaded:
-            self._outdated.reload((state, link) for state, link in loaded if link.key not in state.dict)
+            self._outdated.reload({pair: chosen for pair, chosen in loaded.items() if pair[1].key not in pair[0].dict})
 
     def close_with(self, close: Callable[[], None]) -> None:
         """Detach all objects, but keep the writes of an open `savepoint()` block, which SQLAlchemy would roll back."""
+        if not self._has_ended:
+            self._note_detached()
         opened: list[SessionTransaction] = []
         nested = self._session.get_nested_transaction()
         while nested is not None and nested.nested:
@@ -179,6 +186,17 @@ class AsyncNestedTransactions:
             if not own.is_active or self._transaction.connection.pgconn.transaction_status == ABORTED:
                 self._note_discarded(own)
                 own.close()
+
+    def _note_detached(self) -> None:
+        """Keep the commit from storing only a part of the work, because closing the session drops its objects."""
+        session = self._session
+        connection = self._transaction.connection
+        if connection.has_written and session.is_active:
+            is_edited = session.new or session.deleted or any(map(session.is_modified, session.dirty))
+            connection.has_lost_writes |= bool(is_edited or self._tracker.sweep())
+        if not self._transaction.options.read_only:
+            for entity in (*session.identity_map.values(), *session.new):
+                self._transaction.objects.watch_detached(instance_state(entity), CLOSED)
 
     def _note_discarded(self, nested: SessionTransaction) -> None:
         """Make the commit raise if closing this nested transaction rolls back a write."""

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterable, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import NO_VALUE, InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import attach_loaded, autobegin, expunge_alone, originals_of
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.session.reloading import OutdatedObjects, list_unchanged_columns
+from mesh_storage._mapping.mutation_tracking import changed_since_read
+from mesh_storage._mapping.session import bulk
+from mesh_storage._mapping.session.conflicts import lock_rows
+from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.session.reloading import list_unchanged_columns
+from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version, name_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker
 from mesh_storage._postgres.statement import Parameters, Row, Statement
@@ -60,11 +65,8 @@ class AsyncSessionRows:
         attach_loaded(self._session, new)
         for state in new.values():
             self.note_loaded(state)
-            if (
-                model.mapper in self._tracker.plain_mappers
-                and not model.counts_versions
-                and not self._transaction.savepoints.depth
-            ):
+            is_plain = model.mapper in self._tracker.plain_mappers and not model.counts_versions
+            if is_plain and self._outdated.read_in_savepoint is None:
                 break  # There is nothing to note about the others.
         return joined
 
@@ -78,17 +80,20 @@ class AsyncSessionRows:
         names = values.keys() - state.dict.keys() - originals_of(state).keys()
         if is_refresh := is_refresh or state in self._outdated.columns:
             names |= list_unchanged_columns(state) & values.keys()
-            self._outdated.note_read([state])
-        for name in names:
-            set_committed_value(known, name, values[name])
         if names:
+            with self._outdated.comparing_versions([state]):
+                for name in names:
+                    set_committed_value(known, name, values[name])
             self.note_stored(known, names)
+        if is_refresh:
+            self._outdated.note_read([state])
 
     def adopt(self, model: ModelInfo[Any], entities: Sequence[Any]) -> None:
         """Attach objects that were just inserted. They replace the objects of deleted rows with the same keys."""
-        for entity in entities if self._session.identity_map else ():
-            if (former := self.get_known(entity)) is not None:
-                expunge_alone(self._session, former)
+        if self._session.identity_map:
+            for entity in entities:
+                if (former := self.get_known(entity)) is not None:
+                    expunge_alone(self._session, former)
         self.join_loaded(model, entities)
 
     @contextmanager
@@ -100,26 +105,60 @@ class AsyncSessionRows:
         finally:
             self._loaded = outer
 
-    def read_again(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> None:
+    def list_versioned(self, statement: Statement, parameters: Parameters) -> list[Any]:
+        """Return the objects with a version whose rows a repository statement may update."""
+        if not statement.changes_versions or all(command == "DELETE FROM" for command, _ in statement.modifications):
+            return []
+        concerned = self._tracker.concerned(statement, parameters)
+        return [entity for entity in concerned if get_version(instance_state(entity)) is not NO_VALUE]
+
+    def lock_versions(self, entities: list[Any]) -> StaleVersions:
+        """Lock the rows of these objects before a write, and return the versions that are stale by then."""
+        rows = lock_rows(self._session, map(instance_state, entities))
+        return self.compare_versions({state: row[name_version(state) or ""] for state, row in rows.items() if row})
+
+    def lock_matching(self, model: ModelInfo[Any], criteria: Sequence[Any]) -> StaleVersions:
+        """Like `lock_versions`, for a bulk update. It needs no statement unless the session has such an object."""
+        if model.mapper.version_id_col is None or not model.can_lock or not self._tracker.has_loaded(model.mapper):
+            return StaleVersions()
+        states = map(instance_state, self._session.identity_map.values())
+        held = [state for state in states if state.mapper.common_parent(model.mapper)]
+        stored = bulk.lock_versions(self._session, model, criteria) if held else {}
+        return self.compare_versions({state: stored[state.key] for state in held if state.key in stored})
+
+    def compare_versions(self, stored: Mapping[_State, Any]) -> StaleVersions:
+        stale = StaleVersions()
+        for state, version in stored.items():
+            stale.compare(state, version, is_outdated=state in self._outdated.columns)
+        return stale
+
+    def read_again(
+        self, statement: Statement, parameters: Parameters, rows: Sequence[Row], stale: StaleVersions | None
+    ) -> None:
         """Refresh the session's objects whose rows a repository has written. A rollback undoes the refresh."""
-        if not self._session.autoflush or not statement.written:
-            return
-        self._read_again(self._tracker.written(statement, parameters, rows))
+        if statement.written:
+            self._read_again(self._tracker.written(statement, parameters, rows), stale or StaleVersions())
 
-    def read_keys_again(self, keys: Iterable[Any]) -> None:
+    def read_keys_again(self, keys: Iterable[Any], stale: StaleVersions) -> None:
         """Refresh the objects with these identity keys, whose rows a bulk update has written."""
-        if not self._outdated.is_flushing:
-            stored: Any = self._session.identity_map
-            self._read_again([entity for entity in map(stored.get, keys) if entity is not None])
+        stored: Any = self._session.identity_map
+        self._read_again([entity for entity in map(stored.get, keys) if entity is not None], stale)
 
-    def _read_again(self, written: list[Any]) -> None:
-        if written:
-            self._stored.note_written(written)
+    def _read_again(self, written: list[Any], stale: StaleVersions) -> None:
+        if self._outdated.is_flushing:
+            return
+        if not self._session.autoflush:  # An object with a pending change keeps it, and then conflicts.
+            written = [entity for entity in written if not _has_changes(entity) and entity not in self._session.deleted]
+        if not written:
+            return
+        self._stored.note_written(written)
+        with self._outdated.keeping_versions(stale):
             self._tracker.read_again(written)
             self._outdated.note_read([*map(instance_state, written)])
-        for entity in written if self._session.in_nested_transaction() else ():
-            if entity not in self._session:
-                self._transaction.objects.scopes.on_rollback(partial(self._session.add, entity))
+        if self._session.in_nested_transaction():
+            for entity in written:
+                if entity not in self._session:
+                    self._transaction.objects.scopes.on_rollback(partial(self._session.add, entity))
 
     def note_stored(self, entity: Any, reloaded: Collection[str] | None = None) -> None:
         """Record an object's current state, or the `reloaded` attributes, as the state stored in the database."""
@@ -140,3 +179,8 @@ class AsyncSessionRows:
         if self._outdated.read_in_savepoint is not None:
             self._outdated.read_in_savepoint.add(state)
         self.confirm_version(state)
+
+
+def _has_changes(entity: Any) -> bool:
+    state = instance_state(entity)
+    return bool(state.modified or changed_since_read(state))

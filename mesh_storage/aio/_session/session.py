@@ -7,7 +7,7 @@ Session methods are synchronous. Under asyncio they run in SQLAlchemy's greenlet
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, Self, cast
 
@@ -20,25 +20,27 @@ from sqlalchemy.orm.attributes import instance_state
 from mesh_storage._adapters.sqlalchemy import (
     STATE,
     HookedSession,
+    attach_alone,
     autobegin,
     expunge_alone,
     find_own_events,
     is_clean,
-    is_streamed,
-    list_eager_paths,
-    options_of,
-    peek_objects,
 )
 from mesh_storage._adapters.sqlalchemy.object_state import undelete
 from mesh_storage._mapping.allowlist import WRITES
+from mesh_storage._mapping.detached_objects import ARGUMENT, REJECTED
+from mesh_storage._mapping.edit_listeners import watch_edits
 from mesh_storage._mapping.related_objects import LoadedRelationships, list_cascade
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.bulk import check_bulk_labels, check_bulk_statement
-from mesh_storage._mapping.session.reloading import OutdatedObjects
+from mesh_storage._mapping.session.cascades import reload_cascades
+from mesh_storage._mapping.session.load_filters import has_filters
+from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.session.queries import SessionQueries
 from mesh_storage._mapping.session.session_class import SESSION_EVENTS, ClosingSession
+from mesh_storage._mapping.session.shared_values import copy_shared_documents
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
-from mesh_storage._mapping.snapshots import watch_edits
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
 from mesh_storage.aio._postgres.commit import commit
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -47,6 +49,7 @@ from mesh_storage.aio._session.lifecycle import AsyncSessionLifecycle
 from mesh_storage.aio._session.nested import AsyncNestedTransactions
 from mesh_storage.aio._session.rows import AsyncSessionRows
 from mesh_storage.errors import MeshStorageError
+from mesh_storage.models.shared_objects import check_not_shared
 
 _State = InstanceState[Any]
 
@@ -56,6 +59,16 @@ def session_of(transaction: AsyncTransaction) -> AsyncJoinedSession:
     if transaction.session is None:
         return transaction.open_session(AsyncJoinedSession)
     return cast("AsyncJoinedSession", transaction.session)
+
+
+def keeping_versions(transaction: AsyncTransaction) -> AbstractContextManager[None]:
+    """Surround the reads that a write makes, so that they do not renew the versions of the caller's objects."""
+    return nullcontext() if transaction.session is None else session_of(transaction).outdated.keeping_versions()
+
+
+def _list_merged(entity: Any) -> list[_State]:
+    state = instance_state(entity)
+    return [state, *(member for _, _, member, _ in state.mapper.cascade_iterator("merge", state))]
 
 
 class _Block:
@@ -102,6 +115,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         stored = StoredValues()
         self.json_tracker = tracker = SessionTracker(self)
         self.outdated = outdated = OutdatedObjects(self)
+        self.queries = SessionQueries(self, outdated)
         self.session_rows = AsyncSessionRows(self, transaction, tracker, outdated, stored)
         self.flusher = AsyncFlusher(self, inherited, transaction, tracker=tracker, outdated=outdated, stored=stored)
         self.nested_transactions = AsyncNestedTransactions(self, inherited, transaction, tracker, outdated)
@@ -153,7 +167,14 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         """Detach an object whose write was rejected, so that no flush stores it unless it is edited again."""
         flag_all(self.json_tracker.changed_in_place([entity]))
         expunge_alone(self, entity)
-        self._joined.objects.scopes.follow(instance_state(entity))
+        objects = self._joined.objects
+        objects.watch_detached(instance_state(entity), REJECTED)
+        if objects.detached is not None:
+            objects.detached.rejoin_on_edit(instance_state(entity), self._rejoin)
+
+    def _rejoin(self, state: _State) -> None:
+        if state.detached and self.session_rows.get_known(state.obj()) is None:
+            attach_alone(self, state)
 
     def begin(self, nested: bool = False) -> SessionTransaction:  # noqa: FBT001, FBT002 - SQLAlchemy's signature
         """Begin a savepoint eagerly, or return a block that ends the unit of work's transaction."""
@@ -167,36 +188,19 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
     def _close_with(self, close: Callable[[], None]) -> None:
         self.nested_transactions.close_with(close)
 
-    def _choose_listener(self, statement: Any, parameters: object) -> Callable[[ORMExecuteState], Any] | None:
+    def _choose_listener(
+        self, statement: Any, parameters: object, execution_options: object
+    ) -> Callable[[ORMExecuteState], Any] | None:
         may_write_rows = parameters and not getattr(statement, "is_select", False)
-        has_outdated = self.outdated.columns or self.outdated.relationships
-        return self._execute_statement if may_write_rows or has_outdated or self.json_tracker.has_documents else None
+        if may_write_rows or self.json_tracker.has_documents or self.queries.is_needed(statement, execution_options):
+            return self._execute_statement
+        return None
 
     def _execute_statement(self, executed: ORMExecuteState) -> Any:
-        """Check a statement. If it returns objects from before the last commit, read those again."""
         self.json_tracker.expect_query(executed)
         if executed.parameters and not executed.is_select:
             check_bulk_statement(executed)
-        outdated = self.outdated
-        if outdated.is_renewing or executed.is_column_load or not (outdated.columns or outdated.relationships):
-            return None
-        if is_streamed(executed):
-            self._renew(outdated.columns | outdated.relationships)  # The rows are not fetched yet.
-            return None
-        with outdated.renewing():
-            result = executed.invoke_statement()
-            states = {
-                instance_state(value) for value in peek_objects(result) if STATE in getattr(value, "__dict__", ())
-            }
-        is_deep = any(len(path) > 1 for option in options_of(executed.statement) for path in list_eager_paths(option))
-        self._renew(states, is_deep=is_deep)
-        return result
-
-    def _renew(self, states: set[_State], *, is_deep: bool = False) -> None:
-        if self.outdated.is_flushing:  # The flush has already read the histories of the relationships.
-            self.outdated.renew_columns(states & self.outdated.columns)
-        else:
-            self.outdated.renew(states, is_deep=is_deep)
+        return self.queries.execute(executed)
 
     def _is_current(self, state: _State) -> bool:
         """Read a known object again if it is outdated, and return False if its row is gone."""
@@ -218,18 +222,14 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         """
         if self.json_tracker.has_documents:
             self.json_tracker.flag_ahead_of_flush()
-        if self._joined.objects.has_resumed_objects and not self.outdated.is_flushing:
-            self.write([*self._joined.objects.scopes.resumed.values()])
-        elif not is_clean(self):
+        if not is_clean(self):
             self.flusher.flush_changes(objects)
         else:
             super().flush(objects)
 
     def write(self, entities: Sequence[Any]) -> list[Any]:
         """Attach and flush objects, and return the session's object for each, with its generated values."""
-        scopes = self._joined.objects.scopes
-        for state in map(instance_state, entities) if scopes.resumed else ():
-            scopes.resumed.pop(state, None)
+        objects = self._joined.objects
         related = [LoadedRelationships(entity) for entity in entities]
         inserted = {state for state in map(instance_state, entities) if state.key is None}
         copies, stored = self._attach(entities)
@@ -239,62 +239,73 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         writing.load_generated(self, [entity for entity in joined if entity in self], inserted)
         for entity in joined:
             self.json_tracker.note(entity)
-        if stored and self._joined.objects.is_callers:
+        if stored and objects.is_callers:
             self.outdated.add(stored)
         for copy, own in copies:
             writing.show_stored(copy, own)
-            scopes.resumed.pop(instance_state(copy), None)
-            scopes.follow(instance_state(copy))
+            writing.unload_changed_relationships(instance_state(copy))
+            objects.watch_detached(instance_state(copy), ARGUMENT, is_written=True)
         for loaded in related:
             if loaded.entity in self and (untrue := loaded.find_untrue()):
                 self.expire(loaded.entity, [relationship.key for relationship in untrue])
         return joined
 
     def _attach(self, entities: Sequence[Any]) -> writing.Attached:
-        if all(instance_state(entity).persistent for entity in entities):
+        linked = writing.list_linked_by_backrefs(self, entities)
+        if not linked and all(instance_state(entity).persistent for entity in entities):
             return [], []
         # A listener may edit a parent, which must then be in the session.
         is_plain_call = not self._joined.objects.is_callers and not any(self._joined.pool.sessions.by_call[WRITES])
         with self.no_autoflush:
-            return writing.attach(self, self._joined.objects.scopes, entities, skips_parents=is_plain_call)
+            return writing.attach(self, self._joined.objects.scopes, [*entities, *linked], skips_parents=is_plain_call)
 
     def merge[T](self, instance: T, *, load: bool = True, **options: Any) -> T:
-        """Merge an object. Without `load`, SQLAlchemy replaces its JSON values without a public event."""
-        state = instance_state(instance)
-        given: list[Any] = [state, *(member for _, _, member, _ in state.mapper.cascade_iterator("merge", state))]
+        """Merge an object, but copy its JSON values. SQLAlchemy would share them with the merged object."""
+        given = _list_merged(instance)
         if load and self.outdated.columns:  # The changes must be relative to the current rows.
             keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)
-            self._renew({instance_state(known) for known in map(self.identity_map.get, keys) if known is not None})
-        for member in given if self._joined.objects.is_attempt else ():  # The merged objects share their JSON values.
-            self._joined.objects.scopes.note_edit(member)
+            known = (entity for entity in map(self.identity_map.get, keys) if entity is not None)
+            self.outdated.renew({*map(instance_state, known)})
         merged = super().merge(instance, load=load, **options)
-        if not load:
-            state = instance_state(merged)
-            for entity, *_ in [(merged,), *state.mapper.cascade_iterator("merge", state)]:
-                if not any(self.json_tracker.changed_in_place([entity])):
-                    self.session_rows.note_stored(entity)
+        outside = [state for state in given if state.session is not self]
+        shared = {id(value) for state in outside for value in state.dict.values()}
+        for state in _list_merged(merged):
+            copy_shared_documents(state, shared)
+            # Without `load`, SQLAlchemy replaces the values without a public event.
+            if not load and not any(self.json_tracker.changed_in_place([state.obj()])):
+                self.session_rows.note_stored(state.obj())
+        objects = self._joined.objects
+        if load and objects.detached is not None:
+            for state in filter(objects.detached.__contains__, outside):
+                objects.watch_detached(state, ARGUMENT)
         return merged
 
     def delete(self, instance: object, *args: Any, **kwargs: Any) -> Any:
         """Mark an object as deleted, without cascading to the children that have left it since the last commit."""
-        self._prepare_deletion([instance])
+        (instance,) = self._prepare_deletion([instance])
         return super().delete(instance, *args, **kwargs)  # The application's class may take further arguments.
 
     def delete_all(self, instances: Iterable[object], *args: Any, **kwargs: Any) -> Any:
         """Like `delete`, which SQLAlchemy's method does not call."""
-        instances = list(instances)
-        self._prepare_deletion(instances)
-        return super().delete_all(instances, *args, **kwargs)
+        return super().delete_all(self._prepare_deletion(instances), *args, **kwargs)
 
-    def _prepare_deletion(self, entities: list[Any]) -> None:
-        mapped = [entity for entity in entities if hasattr(entity, STATE)]
-        if outside := [state for state in map(instance_state, mapped) if state.detached and not state.was_deleted]:
+    def _prepare_deletion(self, given: Iterable[Any]) -> list[Any]:
+        """Return the objects to delete. An argument of `put` or `update` stands for the session's object."""
+        entities = [*given]
+        detached = self._joined.objects.detached
+        for number, entity in enumerate(entities):
+            is_argument = detached is not None and getattr(entity, STATE, None) in detached.written
+            if is_argument and (own := self.session_rows.get_known(entity)) is not None:
+                entities[number] = own
+        states = {instance_state(entity) for entity in entities if hasattr(entity, STATE)}
+        if outside := {state for state in states if state.detached and not state.was_deleted}:
             self.add_all(state.obj() for state in outside)
-            self.outdated.unload_cascades((state.obj() for state in outside), only_outdated=False)
+            reload_cascades(self, self.outdated, outside, only_outdated=False)
         if self.outdated.relationships:
-            if any(state.modified for state in list_cascade({*map(instance_state, mapped)})):
+            if any(state.modified for state in list_cascade(states)):
                 self.flusher.autoflush_with(())  # The caller may have moved a child.
-            self.outdated.unload_cascades(mapped, only_outdated=True)
+            reload_cascades(self, self.outdated, states, only_outdated=True)
+        return entities
 
     def bulk_insert_mappings(self, mapper: Any, mappings: Iterable[dict[str, Any]], *args: Any, **kwargs: Any) -> None:
         """Check the rows and insert them. SQLAlchemy has no event for this method."""
@@ -320,14 +331,21 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
 
     def note_attached(self, entity: Any) -> None:
         """Record a detached object that joins the session."""
-        self.json_tracker.note(entity)
-        self._joined.objects.scopes.followed.pop(
-            instance_state(entity), None
-        )  # After `expunge`, no edit may be stored.
+        state = instance_state(entity)
+        self.json_tracker.note_attached(entity)
+        if has_filters(state):
+            self.queries.expect_filters()
+        detached = self._joined.objects.detached
+        if detached is not None and state in detached.written:  # The block may have written its row again since.
+            self.outdated.add([state], needs_check=True)
 
     def note_joining(self, state: InstanceState[Any]) -> None:
+        check_not_shared(state)
         watch_edits(state.mapper)
-        self._joined.objects.scopes.note_joining(state, is_inserted=state.key is None)
+        objects = self._joined.objects
+        objects.scopes.note_joining(state, is_inserted=state.key is None)
+        if objects.detached is not None:
+            objects.detached.forget(state)
 
     def note_deleted(self, state: _State) -> None:
         self._joined.objects.scopes.on_rollback(partial(undelete, state))
@@ -371,7 +389,7 @@ def _after_load(session: AsyncJoinedSession, state: _State) -> None:
 
 @event.listens_for(AsyncJoinedSession, "pending_to_persistent")
 def _after_insert(session: AsyncJoinedSession, entity: Any) -> None:
-    session.session_rows.note_stored(entity)
+    session.json_tracker.note_written(entity)
 
 
 @event.listens_for(AsyncJoinedSession, "deleted_to_persistent")

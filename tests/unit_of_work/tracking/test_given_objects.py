@@ -52,8 +52,10 @@ def test_update_writes_related_objects_even_if_the_session_has_the_row(storage, 
     site = storage.repository(Site).get(1, load=[Site.racks])
     site.racks[0].name = "changed"
     with storage.begin() as uow:
-        known = uow.repository(Site).get(1) if is_known else site
-        assert uow.repository(Site).update(site) is known
+        known = uow.repository(Site).get(1) if is_known else None
+        stored = uow.repository(Site).update(site)
+        assert stored is not site
+        assert known in (stored, None)
     assert storage.repository(Rack).get(1).name == "changed"
 
 
@@ -86,14 +88,14 @@ def test_failed_savepoint_discards_in_place_changes(storage):
     assert report.data == storage.repository(Report).get(key).data == {"items": [1]}
 
 
-def test_version_of_an_application_model_can_be_increased_but_not_set_back(storage):
+@pytest.mark.parametrize("version", [1, 3, 4, 2**31 - 1])
+def test_assigned_version_of_an_application_model_is_compared_exactly(storage, version):
     key = storage.repository(Form).add(Form()).id
-    with storage.begin() as uow:
-        uow.repository(Form).get(key).version += 1
+    storage.repository(Form).update(Form(id=key, text="current"))
     with storage.unit_of_work() as uow:
         form = uow.repository(Form).get(key)
-        form.version, form.text = 1, "outdated"
+        form.version, form.text = version, "outdated"
         with pytest.raises(ConflictError):
             uow.commit()
     stored = storage.repository(Form).get(key)
-    assert (stored.version, stored.text) == (2, "")
+    assert (stored.version, stored.text) == (2, "current")

@@ -26,20 +26,25 @@ FILTERS = {
 
 
 @pytest.mark.parametrize("load", FILTERS.values(), ids=FILTERS)
-def test_filter_applies_to_a_collection_that_is_already_loaded(storage, raw, load):
+def test_filter_does_not_shorten_a_collection_that_is_already_loaded(storage, load):
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=[Rack.units])
-        assert uow.repository(Rack).get(1, load=load) is rack
-        rack.units.clear()
-    assert raw.execute("SELECT id FROM units WHERE rack_id = 1").fetchall() == [(1,)]
+        with pytest.raises(InvalidInputError, match=r"already loaded Rack\.units with another filter"):
+            uow.repository(Rack).get(1, load=load)
+        assert list_ids(rack.units) == [1, 2]
+        uow.session.expire(rack, ["units"])
+        assert list_ids(uow.repository(Rack).get(1, load=load).units) == [2]
 
 
 @pytest.mark.parametrize("filtered", FILTERS.values(), ids=FILTERS)
 @pytest.mark.parametrize("whole", [Rack.units, selectinload(Rack.units)], ids=["attribute", "option"])
-def test_read_without_a_filter_completes_a_filtered_collection(storage, filtered, whole):
+def test_read_without_a_filter_completes_a_filtered_collection_only_after_a_commit(storage, filtered, whole):
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=filtered)
+        with pytest.raises(InvalidInputError, match=r"already loaded Rack\.units with another filter"):
+            uow.repository(Rack).get(1, load=[whole])
         assert list_ids(rack.units) == [2]
+        uow.commit()
         assert list_ids(uow.repository(Rack).get(1, load=[whole]).units) == [1, 2]
 
 
@@ -252,6 +257,7 @@ def test_filtered_list_keeps_its_members_after_unfiltered_reads(storage, raw, lo
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=load)
         selected = rack.units
+        uow.commit()
         uow.repository(Rack).get(1, load=[Rack.units])
         raw.execute("INSERT INTO units VALUES (9, '', 1)")
         assert 9 in list_ids(uow.repository(Rack).get(1, load=[Rack.units]).units)
@@ -263,6 +269,7 @@ def test_changes_of_a_filtered_list_raise_after_an_unfiltered_read(storage, comm
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
         selected = rack.units
+        uow.commit()
         uow.repository(Rack).get(1, load=[Rack.units])
         if commits:
             uow.commit()
@@ -276,6 +283,7 @@ def test_commit_frees_a_filtered_list_that_the_caller_has_dropped(storage):
     with storage.begin() as uow:
         rack = uow.repository(Rack).get(1, load=FILTERS["attribute"])
         selected = weakref.ref(rack.units)
+        uow.commit()
         uow.repository(Rack).get(1, load=[Rack.units])
         uow.commit()
         assert selected() is None

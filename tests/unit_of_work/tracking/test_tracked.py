@@ -82,7 +82,7 @@ def test_load_applies_to_an_object_that_the_session_already_has(storage, node):
     with storage.begin() as uow:
         tracked = uow.nodes.get(node.id)
         uow.nodes.get(node.id, load=Node.mesh)
-        site = uow.repository(Site).get(1, load=[Site.racks])
+        site = uow.repository(Site).get(1)
         uow.repository(Site).get(1, load=[Site.racks.and_(Rack.id == 2)]).racks.clear()
     assert tracked.mesh.name == "office"
     assert list_ids(storage.repository(Rack).list(Rack.site_id == site.id)) == [1]
@@ -108,12 +108,13 @@ def test_add_stores_related_library_objects_and_keeps_tracking_them(storage, nod
 
 
 @pytest.mark.parametrize("method", ["put", "update"])
-def test_written_detached_object_joins_the_session(storage, node, method):
+def test_write_of_a_detached_object_returns_the_object_of_the_session(storage, node, method):
     with storage.begin() as uow:
         node.port = 2
-        assert getattr(uow.nodes, method)(node) is node
-        assert getattr(uow.nodes, method)(node).labels == {"site": "ams"}
-        node.labels["rack"] = "7"
+        own = getattr(uow.nodes, method)(node)
+        assert own is not node
+        assert getattr(uow.nodes, method)(node) is own
+        own.labels["rack"] = "7"
     stored = storage.nodes.get(node.id)
     assert (stored.port, stored.labels) == (2, {"site": "ams", "rack": "7"})
 

@@ -1,0 +1,32 @@
+"""Move the values of SQLAlchemy's `Mutable` extension between objects. An assignment would run validators again."""
+
+import sys
+from collections.abc import MutableMapping
+from typing import Any
+
+from sqlalchemy.orm import InstanceState
+
+
+def get_owners(value: object) -> MutableMapping[InstanceState[Any], str]:
+    """Return the live mapping from the objects to which a value reports its changes to their attribute names."""
+    mutable = sys.modules.get("sqlalchemy.ext.mutable")  # Importing it would add a listener to all mappers.
+    if mutable is None or not isinstance(value, mutable.Mutable):
+        return {}
+    owners: MutableMapping[InstanceState[Any], str] = value._parents
+    return owners
+
+
+def share_value(source: InstanceState[Any], target: InstanceState[Any], name: str) -> None:
+    """Give `target` the value of an attribute of `source`, without an event or a history."""
+    value = source.dict[name]
+    get_owners(target.dict.get(name)).pop(target, None)
+    target.dict[name] = value
+    if source in (owners := get_owners(value)):
+        owners[target] = name
+
+
+def replace_value(state: InstanceState[Any], name: str, copied: object) -> None:
+    """Replace the value of an attribute with its copy, without an event or a history."""
+    if get_owners(state.dict[name]).pop(state, None) is not None:
+        get_owners(copied)[state] = name
+    state.dict[name] = copied

@@ -1,0 +1,234 @@
+"""Compare what a flush is about to write with the rows, if it relies on values that were read before a commit.
+
+`account.balance += 1` after `uow.commit()` computes the new balance from the old transaction's value. A plain Session
+would have expired that value. We keep it readable, so the flush has to make sure that the row still has it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, Session
+from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
+from sqlalchemy.orm.exc import StaleDataError
+
+from mesh_storage._adapters.sqlalchemy import originals_of, parents_of
+from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange
+from mesh_storage._mapping import mutation_tracking
+from mesh_storage._mapping.column_codecs import is_sql, stored_type
+from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.related_objects import find_links, find_orphans, is_joined, list_cascade
+from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session.cascades import reload_cascades
+from mesh_storage._mapping.session.matching import find_stored
+from mesh_storage._mapping.session.outdated import OutdatedObjects
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage.errors import ConflictError
+from mesh_storage.models.inspection import public_name
+
+_State = InstanceState[Any]
+type Rows = dict[_State, dict[str, Any] | None]
+
+
+class _Fingerprint(NamedTuple):
+    """Stands for a value that may have been changed in place since it was read."""
+
+    form: bytes
+
+
+def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any], deleted: list[Any]) -> None:
+    """Prepare the outdated objects of a flush. Their rows stay locked until the transaction ends.
+
+    Raises:
+        ConflictError: A column that the flush writes, or the parent of an object that it deletes, has changed.
+    """
+    dirty = [*map(instance_state, changed)]
+    doomed = [*map(instance_state, deleted)]
+    expected = {state: list_read_values(state, outdated) for state in filter(outdated.unverified.__contains__, dirty)}
+    parents = {state: _list_parent_keys(state, outdated) for state in filter(outdated.unverified.__contains__, doomed)}
+    removals = [
+        (change, child)
+        for change in _list_child_changes(outdated.relationships.intersection(dirty))
+        for child in change.deleted
+        if child.persistent
+    ]
+    # These collections have a pending change, so `reload_cascades` has to leave them as they are.
+    cascading = _list_child_changes(outdated.relationships & list_cascade({*doomed, *find_orphans(changed)}))
+    members = [(change, child) for change in cascading for child in change.unchanged]
+    needed = [state for state, values in (*expected.items(), *parents.items()) if values]
+    rows = lock_rows(session, [*needed, *(child for _, child in (*removals, *members))])
+    for change, child in removals:
+        if not _has_parent(rows[child], change):
+            _leave_child(change, child)
+            expected[child] = list_read_values(child, outdated) if child in expected else {}
+    for change, child in members:
+        if rows[child] is not None and not _has_parent(rows[child], change):
+            raise _explain_conflict(change.state, change.relationship.key)
+    for state, values in parents.items():
+        # A foreign key that has become NULL does not belong to another parent.
+        row = rows.get(state) or {}
+        check_row(session, state, {name: values[name] for name in values if row.get(name) is not None}, row)
+    for state, values in expected.items():
+        check_row(session, state, values, rows.get(state))
+    for state, values in expected.items():
+        outdated.note_verified(state, values)
+    for state in outdated.columns.intersection(dirty):
+        keep_assignments(state)
+    reload_cascades(session, outdated, find_orphans(changed), only_outdated=True)
+
+
+def check_parents(session: Session, outdated: OutdatedObjects, entity: Any) -> None:
+    """Raise `ConflictError` if an outdated object that is about to be deleted now has another parent."""
+    if instance_state(entity) in outdated.unverified:
+        check_flush(session, outdated, [], [entity])
+
+
+def check_assigned_versions(session: Session, outdated: OutdatedObjects, entities: Iterable[Any]) -> None:
+    """Make a flush compare a version that the caller has assigned, such as that of a web form.
+
+    SQLAlchemy would compare the version that it loaded, and so accept an outdated form.
+    """
+    assigned: dict[_State, tuple[str, Any]] = {}
+    for entity in entities:
+        state = instance_state(entity)
+        preparer = preparer_of(model_of(entity.__class__))
+        name = preparer.columns.version
+        read = originals_of(state).get(name or "", NO_VALUE)
+        if name is None or read is NO_VALUE or name in preparer.columns.writable:
+            continue
+        expected = preparer.find_expected_version(entity)
+        if expected is None:
+            set_committed_value(entity, name, read)
+        elif expected != read:
+            assigned[state] = name, expected
+    for state, row in lock_rows(session, assigned).items():
+        name, expected = assigned[state]
+        if row is None or row[name] != expected:
+            raise StaleDataError(f"a {state.class_.__name__} does not have the assigned version {expected}")
+        set_committed_value(state.obj(), name, expected)
+        outdated.add([state])  # The object is older than the form, so its other columns may have changed too.
+
+
+def lock_rows(session: Session, states: Iterable[_State]) -> Rows:
+    """Lock and return the objects' rows, with one statement for each model. No filter of the Session applies."""
+    groups = defaultdict[Any, list[_State]](list)
+    for state in dict.fromkeys(states):
+        groups[state.class_].append(state)
+    rows: Rows = {}
+    for class_, group in groups.items():
+        model = model_of(class_)
+        keys = [state.identity or () for state in group]
+        rows.update(zip(group, find_stored(session.connection(), model, model.keys, keys, lock=True), strict=True))
+    return rows
+
+
+def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]:
+    """Return the values that the object's changed columns were read with, unless a version protects them."""
+    model = model_of(state.class_)
+    columns = preparer_of(model).columns
+    if columns.version in columns.ours:  # The application's own SQL may forget to increase a version of its models.
+        return {}
+    names = {name for name in columns.writable & originals_of(state).keys() if state.attrs[name].history.has_changes()}
+    for change in RelationshipChange.find_all(state):
+        if change.relationship.direction is MANYTOONE and (change.added or change.deleted or not change.current):
+            names.update(link.own_name for link in find_links(change.relationship))
+    names -= state.expired_attributes | outdated.unverified.get(state, frozenset())
+    # A SQL expression, such as `Account.balance + 1`, starts from the row.
+    names -= {name for name, value in state.dict.items() if is_sql(value.__class__)}
+    values = {name: _find_read_value(state, name, outdated) for name in names}
+    return {name: value for name, value in values.items() if value is not NO_VALUE}
+
+
+def check_row(session: Session, state: _State, expected: Mapping[str, Any], row: Mapping[str, Any] | None) -> None:
+    """Raise `ConflictError` unless the row has these values. The write itself reports a row that is gone."""
+    if row is None:
+        return
+    model = model_of(state.class_)
+    for name, read in expected.items():
+        if not _is_unchanged(session, model, row, name, read):
+            raise _explain_conflict(state, name)
+
+
+def keep_assignments(state: _State) -> None:
+    """Make a flush write the assigned values that equal those of an earlier read, which the row may have lost."""
+    model = model_of(state.class_)
+    columns = preparer_of(model).columns
+    names = {*originals_of(state)}
+    for change in RelationshipChange.find_all(state):
+        if change.relationship.direction is MANYTOONE and change.unchanged:
+            names.update(link.own_name for link in find_links(change.relationship))
+    for name in columns.writable.difference(model.keys) & names & state.dict.keys():
+        if name != columns.version and not state.attrs[name].history.has_changes():
+            flag_modified(state.obj(), name)
+
+
+def _find_read_value(state: _State, name: str, outdated: OutdatedObjects) -> Any:
+    if (document := mutation_tracking.get_documents(state).get(name)) is not None:
+        return _Fingerprint(document[1])
+    original = originals_of(state).get(name, state.dict.get(name, NO_VALUE))
+    if original is NO_VALUE:
+        original = outdated.flagged.get((state, name), NO_VALUE)
+    value, form = outdated.opaque.get((state, name), (None, None))
+    return _Fingerprint(form) if form is not None and value is original else original
+
+
+def _is_unchanged(session: Session, model: ModelInfo[Any], row: Mapping[str, Any], name: str, read: Any) -> bool:
+    column = model.columns[name]
+    if isinstance(read, _Fingerprint):
+        if not mutation_tracking.differs(row[name], read.form, column.type):
+            return True
+        if (read := mutation_tracking.restore_value(read.form)) is NO_VALUE:
+            return False
+    if not writing.find_differences(model, {name: read}, row):
+        return True
+    if mutation_tracking.binds_same(read, row[name], column.type):
+        return True
+    if isinstance(stored_type(column.type), sa.JSON) or read is None or row[name] is None:
+        return False
+    # An object keeps the value that it was given, which the server may have rounded or normalized, as for REAL.
+    is_same = sa.cast(sa.cast(sa.literal(read, column.type), column.type), sa.Text) == sa.cast(column, sa.Text)
+    has_key = (key == sa.literal(row[part], key.type) for part, key in zip(model.keys, model.ties, strict=False))
+    query = sa.select(is_same).select_from(model.mapper.persist_selectable).where(*has_key)
+    return bool(session.connection().scalar(query))
+
+
+def _list_parent_keys(state: _State, outdated: OutdatedObjects) -> dict[str, Any]:
+    model = model_of(state.class_)
+    columns = preparer_of(model).columns
+    if columns.version in columns.ours:
+        return {}
+    names = {name for name, column in model.columns.items() if column.foreign_keys and not column.primary_key}
+    values = {name: _find_read_value(state, name, outdated) for name in names - outdated.unverified[state]}
+    return {name: value for name, value in values.items() if value is not NO_VALUE}
+
+
+def _list_child_changes(states: Collection[_State]) -> list[RelationshipChange]:
+    changes = (change for state in states for change in RelationshipChange.find_all(state))
+    return [change for change in changes if change.relationship.direction is ONETOMANY]
+
+
+def _has_parent(row: dict[str, Any] | None, change: RelationshipChange) -> bool:
+    parent = change.state
+    changed_keys = {name: value for name, value in originals_of(parent).items() if name in parent.mapper.columns}
+    return row is not None and is_joined(parent.dict | changed_keys, row, find_links(change.relationship))
+
+
+def _leave_child(change: RelationshipChange, child: _State) -> None:
+    """Discard the removal of a child that is gone or has another parent. If it is being moved or replaced, raise."""
+    link = change.relationship
+    has_new_parent = parents_of(child).get(id(link)) not in (None, False, change.state)
+    if has_new_parent or (change.added and not link.uselist):
+        raise _explain_conflict(change.state, link.key)
+    writing.forget_removal(RelationshipChange(change.state, link), [child])
+
+
+def _explain_conflict(state: _State, name: str) -> ConflictError:
+    model = model_of(state.class_)
+    return ConflictError(
+        f"{model.name}.{public_name(name)} has changed in the database since the {model.name} "
+        f"{model.describe_key(state.identity or ())} was read; read it and change it again",
+        compared=(state.key, name),
+    )

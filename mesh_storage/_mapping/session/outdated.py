@@ -1,0 +1,242 @@
+"""Track the objects that a Session has held since before its last commit, and read them again when a query asks.
+
+Such an object is *outdated*. After `host = hosts.get(1)` and `uow.commit()`, `host` still shows the values of the first
+transaction, although another one may have changed its row. The next query that returns `host` renews it. If the caller
+changes it first, the flush compares it with its row (see `conflicts.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator, Hashable, Iterable, Mapping
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+from weakref import WeakSet
+
+from sqlalchemy import TypeDecorator
+from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, Mapper, Session
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import listen_safely, originals_of, parents_of
+from mesh_storage._mapping import mutation_tracking
+from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.related_objects import Loaded, has_other_parent, list_loaded, list_members
+from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
+from mesh_storage._mapping.session.relationship_reloads import reload_relationships
+from mesh_storage._mapping.session.reloading import list_unchanged_columns, reload_columns
+from mesh_storage._mapping.session.stale_versions import StaleVersions, get_version
+
+_State = InstanceState[Any]
+_NO_NAMES = frozenset[str]()
+
+
+class OutdatedObjects:
+    """The objects of one Session that no query has returned since the last commit, or since they joined it.
+
+    With `expire_on_commit=True`, objects could be read neither under asyncio nor after the block. `populate_existing`
+    would unload the relationships that a query does not name, and would hide a conflict by renewing the version of an
+    object that this transaction has already read.
+    """
+
+    is_renewing = False
+    """Whether a query is running whose objects will be renewed, so that the queries which it causes need not be."""
+    is_flushing = False
+    """Whether a flush is running, which has already read the histories of the relationships."""
+    _stale: StaleVersions | None = None
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.columns: set[_State] = set()
+        self.relationships: set[_State] = set()
+        self.unverified: dict[_State, frozenset[str]] = {}
+        """The objects with values from before the last commit, each with its columns that are known to be current."""
+        self.flagged: dict[tuple[_State, str], Any] = {}
+        """The values that those objects were read with, where `flag_modified` has erased them from the history."""
+        self.opaque: dict[tuple[_State, str], tuple[Any, bytes]] = {}
+        """Their mutable values of other types than JSON and arrays, with the fingerprints at the last commit."""
+        self.read_in_savepoint: WeakSet[_State] | None = None
+        """While a savepoint is open, the objects that have been read, and that may therefore show its writes."""
+
+    def set_flushing(self, is_flushing: bool) -> bool:  # noqa: FBT001 - a setter
+        """Record whether a flush is running, and return the previous setting."""
+        was_flushing, self.is_flushing = self.is_flushing, is_flushing
+        return was_flushing
+
+    def enter_savepoint(self) -> None:
+        if self.read_in_savepoint is None:
+            self.read_in_savepoint = WeakSet()
+
+    def leave_savepoints(self) -> None:
+        self.read_in_savepoint = None
+
+    def note_commit(self) -> None:
+        self.columns = set(map(instance_state, self._session.identity_map.values()))
+        self.relationships = {state for state, _ in list_loaded(self.columns)}
+        self.unverified = dict.fromkeys(self.columns, _NO_NAMES)
+        self.flagged = {}
+        self.opaque = {}
+        for state in self.columns:
+            parents_of(state).clear()  # SQLAlchemy would ignore an object's removal from any other parent.
+            for name in _prepare_checks(state.mapper):
+                if not isinstance(value := state.dict.get(name), Hashable):
+                    self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
+
+    def note_rollback(self) -> None:
+        """Forget what was read, because the rollback expires all objects."""
+        self.unverified = {}
+
+    def add(self, states: Collection[_State], *, needs_check: bool = False) -> None:
+        """Include objects from outside, which this transaction has not read."""
+        self.columns.update(states)
+        self.relationships.update(state for state, _ in list_loaded(states))
+        if needs_check:
+            self.unverified.update(dict.fromkeys(states, _NO_NAMES))
+
+    def note_read(self, states: Collection[_State]) -> None:
+        """Record that the columns without a pending change are current."""
+        self.columns.difference_update(states)
+        for state in filter(self.unverified.__contains__, states):
+            if originals_of(state) or mutation_tracking.changed_since_read(state):
+                self.note_verified(state, list_unchanged_columns(state))
+            else:
+                del self.unverified[state]
+        if self.read_in_savepoint is not None:
+            self.read_in_savepoint.update(states)
+
+    def note_verified(self, state: _State, names: Iterable[str]) -> None:
+        if state in self.unverified:
+            self.unverified[state] = self.unverified[state].union(names)
+
+    def note_flagged(self, state: _State, name: str) -> None:
+        if state in self.unverified and (read := originals_of(state).get(name, state.dict[name])) is not NO_VALUE:
+            self.flagged[state, name] = read
+
+    def note_relationships_read(self, states: Iterable[_State]) -> None:
+        """Record that the loaded relationships are current. A reload skips one that has a pending change."""
+        unchanged = (
+            state for state in states if originals_of(state).keys().isdisjoint(state.mapper.relationships.keys())
+        )
+        self.relationships.difference_update([*unchanged])
+
+    def renew(self, states: set[_State], *, current: Collection[Loaded] = ()) -> None:
+        """Read those of the objects again that are outdated, and likewise the children that they have loaded.
+
+        It does not go on from a parent. A loop that reads a child and commits would reload all siblings each time.
+        `current` are the relationships that a query has just loaded.
+        """
+        if self.is_flushing:
+            self.renew_columns(states & self.columns)
+            return
+        seen = set(states)
+        while states:
+            self.renew_columns(states & self.columns)
+            loaded = list_loaded(states & self.relationships)
+            self.reload(find_filters(pair for pair in loaded if pair not in current or _has_former_parent(pair)))
+            self.note_relationships_read(states & self.relationships)
+            loaded = list_loaded(states)
+            states = list_members(pair for pair in loaded if pair[1].direction is ONETOMANY) - seen
+            seen |= states
+            self.renew_columns((list_members(loaded) - states) & self.columns)
+
+    @contextmanager
+    def renewing(self) -> Generator[None]:
+        was_renewing, self.is_renewing = self.is_renewing, True
+        try:
+            yield
+        finally:
+            self.is_renewing = was_renewing
+
+    def renew_columns(self, states: set[_State]) -> list[Any]:
+        """Read the columns that have no pending change again. Return the objects whose rows are gone."""
+        entities = [entity for state in states if state.persistent and (entity := state.obj()) is not None]
+        if not entities:
+            return []
+        with self.renewing(), self.comparing_versions(states):
+            gone = reload_columns(self._session, entities, list_unchanged_columns)
+        self.note_read(states - {*map(instance_state, gone)})
+        return gone
+
+    def reload(self, filters: Mapping[Loaded, LoadFilter]) -> None:
+        """Read relationships from the database."""
+        with self.renewing():
+            reload_relationships(self._session, filters)
+        self.note_loaded_in_savepoint(filters)
+
+    def note_loaded_in_savepoint(self, loaded: Iterable[Loaded]) -> None:
+        if self.read_in_savepoint is not None:
+            self.read_in_savepoint.update(state for state, _ in loaded)
+
+    @contextmanager
+    def keeping_versions(self, stale: StaleVersions | None = None) -> Generator[None]:
+        """Surround a write, so that an object keeps its version if another transaction had changed its row.
+
+        The write itself needs the current version, so the reads that precede it renew the version until the block ends.
+        A write that has compared the versions itself passes them as `stale`.
+        """
+        outer = self._stale
+        kept = StaleVersions() if stale is None else stale
+        self._stale = kept if stale is None else None
+        try:
+            yield
+        finally:
+            self._stale = outer
+            if outer is None:
+                self.columns.update(kept.restore())
+            else:  # The enclosing write still needs the current versions.
+                outer.include(kept)
+
+    @contextmanager
+    def comparing_versions(self, states: Iterable[_State]) -> Generator[None]:
+        """Surround a refresh of these objects, and tell `keeping_versions` which versions it changes."""
+        stale = self._stale
+        if stale is None:
+            yield
+            return
+        before = {state: get_version(state) for state in states}
+        yield
+        for state, version in before.items():
+            if version is not NO_VALUE and version != get_version(state):
+                stale.add(state, version, is_outdated=state in self.columns)
+
+    def renew_other_classes(self, versions: Mapping[_State, Any]) -> None:
+        """Refresh the other objects for the rows that a flush has written, given the versions that it has compared.
+
+        Without a discriminator, a subclass has its own identity keys.
+        """
+        stale = StaleVersions()
+        others: set[_State] = set()
+        for state, version in versions.items():
+            for mapper in _list_other_classes(state.mapper):
+                other = self._session.identity_map.get(mapper.identity_key_from_primary_key(state.identity or ()))
+                if other is not None and (other_state := instance_state(other)) not in versions:
+                    stale.compare(other_state, version, is_outdated=other_state in self.columns)
+                    others.add(other_state)
+        if others:
+            with self.keeping_versions(stale):
+                self.renew_columns(others)
+
+
+def _has_former_parent(loaded: Loaded) -> bool:
+    """Return whether a query has loaded a parent by the foreign key that the object had before it was renewed."""
+    state, link = loaded
+    return link.direction is MANYTOONE and has_other_parent(state.dict, link)
+
+
+def _list_other_classes(own: Mapper[Any]) -> list[Mapper[Any]]:
+    mappers = own.base_mapper.self_and_descendants
+    return [mapper for mapper in mappers if mapper is not own and mapper.polymorphic_on is None and not mapper.concrete]
+
+
+@cache
+def _prepare_checks(mapper: Mapper[Any]) -> tuple[str, ...]:
+    """Listen for `flag_modified`, and return the columns whose types may hide a mutable value."""
+    model = model_of(mapper.class_)
+    for name in model.columns:
+        listen_safely(mapper.class_manager[name], "modified", partial(_before_flag, name), raw=True)
+    decorated = (name for name, column in model.columns.items() if isinstance(column.type, TypeDecorator))
+    return tuple(name for name in decorated if name not in model.documents)
+
+
+def _before_flag(name: str, state: _State, *_: object) -> None:
+    if isinstance(outdated := getattr(state.session, "outdated", None), OutdatedObjects) and name in state.dict:
+        outdated.note_flagged(state, name)
