@@ -180,7 +180,10 @@ def _build_result(entries: list[Any], values: list[Any], transaction: int) -> _R
 
 
 def _estimate_size(result: _Result) -> int:
-    return len(result.entries) * _ENTRY_SIZE + len(result.form)
+    size = len(result.entries) * _ENTRY_SIZE + len(result.form)
+    if isinstance(result.entries[0], LogEntry):
+        size += sum(len(entry.__dict__.get("data") or b"") for entry in result.entries)
+    return size
 
 
 def _has_changed(result: _Result) -> bool:

@@ -6,6 +6,7 @@ from weakref import WeakSet
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
+from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.base import READER
 from mesh_storage.models.runtime import RUNTIME_MODELS
@@ -19,7 +20,7 @@ def mark_shared(entity: object) -> None:
     """Record that an object belongs to a mirror."""
     if isinstance(entity, RUNTIME_MODELS):
         setattr(entity, READER, _MIRROR)
-    else:
+    elif hasattr(entity, STATE):  # A mirror of an application table without a model has only keys.
         _shared.add(instance_state(entity))
 
 

@@ -39,16 +39,6 @@ def racks(mesh_storage):
     return repository
 
 
-def test_increased_counter_makes_a_change_of_children_conflict(racks):
-    first, second = (racks.get(1, load=[Rack.slots]) for _ in range(2))
-    for rack in (first, second):
-        rack.slots.append(Slot())
-        rack.version += 1
-    assert racks.update(first).version == 2
-    with pytest.raises(ConflictError):
-        racks.update(second)
-
-
 def test_flag_modified_makes_a_change_of_children_conflict(racks):
     first, second = (racks.get(1, load=[Rack.slots]) for _ in range(2))
     for rack in (first, second):

@@ -69,6 +69,11 @@ def ids(aggregates: Iterable[Any]) -> list[str]:
     return [each.message.id if isinstance(each, Delivery) else each.id for each in aggregates]
 
 
+def run_on(session: Any, work: Callable[[Any], Any]) -> Any:
+    """Call a function with the sync Session of a unit of work of either API."""
+    return session.run_sync(work) if hasattr(session, "run_sync") else work(session)
+
+
 def pages(page: Callable[..., Page[Any]], *arguments: Any, **options: Any) -> list[list[Any]]:
     """Return the items of each page of a listing."""
     read = [page(*arguments, **options)]

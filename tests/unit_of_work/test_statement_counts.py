@@ -9,7 +9,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, relationship
 
 from mesh_storage import MeshStorage
 from tests.support.both_apis import opener
-from tests.support.helpers import listening
+from tests.support.helpers import listening, run_on
 
 
 class Base(DeclarativeBase):
@@ -61,10 +61,6 @@ def fill(raw, devices, rack=1):
     """)
 
 
-def run_on(session, work):
-    return session.run_sync(work) if hasattr(session, "run_sync") else work(session)
-
-
 @pytest.mark.parametrize("count", [1, 100])
 @pytest.mark.parametrize("is_eager", [False, True], ids=["lazy", "eager"])
 @pytest.mark.parametrize("is_held", [False, True], ids=["read after the commit", "held across the commit"])
@@ -102,6 +98,7 @@ def test_edit_sends_no_more_statements_than_a_session(storage, engine, raw, edit
     checks_for_moved_children = 0
     if edit.startswith("delete"):  # Each flush has one check. A lazy load in a loop flushes the preceding deletion.
         checks_for_moved_children = count if edit == "delete devices" and not (is_eager or is_held) else 1
+        checks_for_moved_children += is_held  # The readings of all devices are reloaded with two statements.
     elif edit == "clear" and is_held and is_eager:  # The rows are locked, and two statements reload the readings.
         checks_for_moved_children = 3
     assert rows == expected

@@ -38,6 +38,8 @@ WHOLE = LoadFilter()
 _ONLY_MEMBERS = LoadFilter(members=())
 _recorded = WeakKeyDictionary[_State, dict[str, LoadFilter]]()
 """The filters outlive their Session, because a detached object may join another one."""
+_expired = WeakKeyDictionary[_State, set[str]]()
+"""Those of the recorded relationships that a rollback has expired, and that no query has loaded since."""
 
 
 class QueryFilters:
@@ -88,13 +90,25 @@ class QueryFilters:
 
 def record_filter(loaded: Loaded, load_filter: LoadFilter) -> None:
     state, link = loaded
+    if _expired:
+        _expired.get(state, set()).discard(link.key)
     if load_filter is not WHOLE or state in _recorded or get_load_options(state)[0] or _is_never_loaded(link):
         _recorded.setdefault(state, {})[link.key] = _add_members(loaded, load_filter)
 
 
-def forget_filter(state: _State, name: str) -> None:
-    """Let the options of the object's own query apply, because a lazy load uses those."""
+def record_expiry(loaded: Loaded, load_filter: LoadFilter) -> None:
+    """Make the next lazy load apply a filter. SQLAlchemy would forget the criteria of `and_` or `contains_eager`."""
+    record_filter(loaded, load_filter)
+    _expired.setdefault(loaded[0], set()).add(loaded[1].key)
+
+
+def take_lazy_filter(state: _State, name: str) -> LoadFilter:
+    """Return the filter to add to a lazy load. Without a rollback, only the options of the object's query apply."""
+    if name in _expired.get(state, ()):
+        _expired[state].remove(name)
+        return _recorded[state][name]
     _recorded.get(state, {}).pop(name, None)
+    return WHOLE
 
 
 def copy_filters(source: _State, target: _State) -> None:

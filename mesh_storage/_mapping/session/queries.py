@@ -6,6 +6,7 @@ from collections.abc import Collection, Generator, Iterable
 from contextlib import contextmanager
 from typing import Any
 
+from sqlalchemy import false
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import instance_state
 
@@ -18,8 +19,16 @@ from mesh_storage._adapters.sqlalchemy import (
     peek_objects,
 )
 from mesh_storage._adapters.sqlalchemy.loader_options import loads_expression, watching_lookups
+from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
-from mesh_storage._mapping.session.load_filters import WHOLE, QueryFilters, find_filters, forget_filter, record_filter
+from mesh_storage._mapping.session.load_filters import (
+    WHOLE,
+    QueryFilters,
+    find_filters,
+    record_expiry,
+    record_filter,
+    take_lazy_filter,
+)
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.relationship_reloads import UnloadedRelationships, identify_members
 from mesh_storage._postgres.statement import FORCES_PLAN
@@ -46,6 +55,15 @@ class SessionQueries:
     def expect_filters(self) -> None:
         self._has_filters = True
 
+    def note_rollback(self) -> None:
+        """Keep the filters of the relationships that SQLAlchemy is about to expire."""
+        if self._has_filters:
+            loaded = list_loaded(map(instance_state, self._session.identity_map.values()))
+            for pair, load_filter in find_filters(loaded).items():
+                if load_filter is not WHOLE:
+                    record_expiry(pair, load_filter)
+                    self._outdated.relationships.add(pair[0])  # A deletion has to load the other children too.
+
     def is_needed(self, statement: Any, execution_options: object) -> bool:
         """Return whether `execute` may have something to do for a statement."""
         if self._outdated.columns or self._outdated.relationships or self._has_filters:
@@ -65,8 +83,7 @@ class SessionQueries:
         if executed.is_update or executed.is_delete:
             self._prepare_bulk_write(executed)
         elif executed.is_select and (parent := executed.lazy_loaded_from) is not None:
-            path: Any = executed.loader_strategy_path
-            forget_filter(parent, path[-1].key)
+            _filter_lazy_load(executed, parent)
         filters = QueryFilters(options_of(executed.statement), self._list_execution_options(executed))
         self._has_filters |= bool(filters)
         if not (outdated.columns or outdated.relationships or self._has_filters):
@@ -130,6 +147,19 @@ class SessionQueries:
     def request(self, requested: Collection[Loaded], load: Iterable[Any] = ()) -> RequestedLoad:
         """Prepare to load the relationships again that the loader options of a repository's read name."""
         return RequestedLoad(self._outdated, requested, QueryFilters(load))
+
+
+def _filter_lazy_load(executed: ORMExecuteState, parent: _State) -> None:
+    path: Any = executed.loader_strategy_path
+    link = path[-1]
+    load_filter = take_lazy_filter(parent, link.key)
+    if load_filter is WHOLE:
+        return
+    statement: Any = executed.statement
+    if load_filter.members is not None and not link.entity.is_aliased_class:
+        identities = [key[1] for key in load_filter.members]
+        statement = statement.where(model_of(link.mapper.class_).has_any_key(identities) if identities else false())
+    executed.statement = statement.where(*load_filter.criteria).options(*load_filter.options)
 
 
 class _SeenObjects:

@@ -409,6 +409,7 @@ def _after_commit(session: AsyncJoinedSession) -> None:
 
 @event.listens_for(AsyncJoinedSession, "after_rollback")
 def _after_rollback(session: AsyncJoinedSession) -> None:
+    session.queries.note_rollback()
     session.lifecycle.note_rollback()
 
 

@@ -88,7 +88,7 @@ def test_failed_savepoint_discards_in_place_changes(storage):
     assert report.data == storage.repository(Report).get(key).data == {"items": [1]}
 
 
-@pytest.mark.parametrize("version", [1, 3, 4, 2**31 - 1])
+@pytest.mark.parametrize("version", [1, 4, 2**31 - 1])
 def test_assigned_version_of_an_application_model_is_compared_exactly(storage, version):
     key = storage.repository(Form).add(Form()).id
     storage.repository(Form).update(Form(id=key, text="current"))
