@@ -8,10 +8,11 @@ from sqlalchemy import func, select
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_object_session
 
-from mesh_storage import Mesh, MeshStorageError, Node, StorageTimeoutError, UnavailableError
+from mesh_storage import ConflictError, Mesh, MeshStorageError, Node, StorageTimeoutError, UnavailableError
 from mesh_storage.aio import AsyncMeshStorage
 from tests.aio.conftest import assert_eventually
 from tests.docs.test_documents import BLOCKS
+from tests.docs.test_limits import define_models
 from tests.support.helpers import logged, node, opened
 
 WAITING = """
@@ -98,14 +99,34 @@ def test_bind_can_be_assigned_for_a_package_that_reads_it(mesh_storage_url):
     run_async(mesh_storage_url, work)
 
 
-def test_close_discards_only_the_changes_that_are_not_flushed(storage):
-    with storage.begin() as uow:
-        uow.session.add(flushed := node("flushed"))
-        uow.session.flush()
+@pytest.mark.parametrize(("flushes", "expected"), [(False, 0), (True, 2)])
+def test_close_after_a_write_needs_a_flush(storage, flushes, expected):
+    outcome = nullcontext() if flushes else pytest.raises(MeshStorageError, match="closing the session")
+    with outcome, storage.begin() as uow:
+        uow.nodes.add(node("written"))
         uow.session.add(node("pending"))
+        if flushes:
+            uow.session.flush()
         uow.session.close()
-        assert flushed not in uow.session
-    assert [stored.name for stored in storage.nodes.list()] == ["flushed"]
+    assert storage.nodes.count() == expected
+
+
+@pytest.mark.one_server
+def test_conflict_after_a_commit_is_raised_until_the_object_is_refreshed(storage, raw):
+    host, _ = define_models(storage)
+    storage.repository(host).add(host(id=1, name="a"))
+    with storage.begin() as uow:
+        hosts = uow.repository(host)
+        held = hosts.get(1)
+        uow.commit()
+        raw.execute("UPDATE hosts SET name = 'b'")
+        held.name += "!"
+        for _ in range(2):
+            with pytest.raises(ConflictError):
+                hosts.get(1)
+        uow.session.refresh(held)
+        held.name += "!"
+    assert storage.repository(host).get(1).name == "b!"
 
 
 def test_close_inside_a_savepoint_keeps_flushed_rows(storage):

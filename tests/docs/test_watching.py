@@ -1,11 +1,11 @@
 """The advice of docs/watching.md holds, and its cursor example processes each change once."""
 
 from collections.abc import Callable
+from copy import deepcopy
 
 import pytest
-from sqlalchemy import inspect
 
-from mesh_storage import ConflictError, MeshStorage, Node, Route, UnitOfWork
+from mesh_storage import ConflictError, InvalidInputError, MeshStorage, Node, Route, UnitOfWork
 from tests.docs.test_documents import RUNNABLE
 
 REPORT = 'uow.state.put("report", f"{len(batch.changes)} nodes changed".encode())'
@@ -31,10 +31,13 @@ def test_cursor_example_commits_only_one_of_two_overlapping_runs(mesh_storage: M
     assert [entry.key for entry in mesh_storage.state.stream("reports/")] == ["reports/rival"]
 
 
-@pytest.mark.parametrize("passes_id", [False, True])
-def test_only_its_id_leaves_a_shared_object_unmodified(mesh_storage, passes_id):
+def test_mirrored_object_is_refused_but_its_copy_is_written(mesh_storage):
     added = mesh_storage.nodes.add(Node(name="gw-1", ip_address="10.0.0.1"))
     with mesh_storage.mirror("nodes") as mirror:
         shared = mirror[added.id]
-        Route(source_node_id=shared.id) if passes_id else Route(source=shared)
-        assert inspect(mirror[added.id]).modified != passes_id
+        with pytest.raises(InvalidInputError, match="belongs to a mirror"):
+            Route(source=shared)
+        copied = deepcopy(shared)
+        copied.port = 22
+        mesh_storage.nodes.update(copied)
+    assert (shared.port, mesh_storage.nodes.get(added.id).port) == (8443, 22)
