@@ -33,6 +33,7 @@ def watch_edits(mapper: Mapper[Any]) -> None:
         event.listen(mapper, "pickle", _note_copied_values, raw=True)
     for name in manager.keys() & mapper.column_attrs.keys():
         listen_safely(manager[name], "set", partial(_before_assignment, name), raw=True)
+        listen_safely(manager[name], "remove", _before_deletion, raw=True)
     for link in mapper.relationships:
         if link.key in manager:
             _watch_relationship(manager[link.key], link)
@@ -66,7 +67,7 @@ def _note_copied_values(state: _State, copied_state: dict[str, Any]) -> None:
 
 def _before_edit(state: _State, column: str | None = None, value: Any = None) -> Snapshot | None:
     """Report an edit, and return the snapshot that this has taken of the object, if any."""
-    if state.session_id is not None:
+    if state.session_id is not None or state.obj() is None:  # SQLAlchemy reports an edit of a freed object.
         return None
     check_not_shared(state)
     snapshot: Snapshot | None = None
@@ -80,6 +81,10 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
 def _before_assignment(name: str, state: _State, value: Any, *_: object) -> None:
     if state.session_id is None:
         _before_edit(state, name, value)
+
+
+def _before_deletion(state: _State, *_: object) -> None:
+    _before_edit(state)
 
 
 def _before_link(state: _State, related: Any, *_: object) -> None:

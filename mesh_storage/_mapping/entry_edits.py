@@ -12,7 +12,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._mapping.mutation_tracking import fingerprint, restore_value
-from mesh_storage._mapping.snapshots import Scopes, is_undone
+from mesh_storage._mapping.snapshots import Scopes, is_undone, note_undone
 from mesh_storage.models import ConfigEntry, LogEntry, NodeState, RoutingEntry
 from mesh_storage.models.entries import check_stored, refuse_edit
 from mesh_storage.models.inspection import key_names
@@ -56,6 +56,8 @@ class EntryEdits:
         """Record the JSON values of entries that are about to be returned."""
         self._results.append(_build_result(entries, [entry.__dict__[name] for entry in entries], self._transactions))
         self._size += _estimate_size(self._results[-1])
+        if self._scopes.has_savepoint:
+            self._scopes.on_rollback(partial(self._discard_changes, [*map(ref, entries)]))
         if self._size > self._sweep_threshold:
             self._sweep()
 
@@ -103,8 +105,9 @@ class EntryEdits:
         self._transactions += 1
 
     def note_rollback(self) -> None:
-        """Accept all in-place changes, which the caller means to discard."""
+        """Let the commit ignore the in-place changes, which the caller means to discard, and `update` refuse them."""
         results = self._take_all()
+        _note_undone(results)
         self._transactions += 1
         for result in results:
             name = JSON_ATTRIBUTES[result.entries[0].__class__]
@@ -128,6 +131,12 @@ class EntryEdits:
     def _accept_assignments(self, entry: object) -> None:
         if self._assigned.pop(id(entry), None) is not None:
             self._scopes.on_savepoint_rollback(partial(self._assigned.update, {id(entry): entry}))
+
+    def _discard_changes(self, references: list[ref[Any]]) -> None:
+        """Let the commit ignore the in-place changes of entries that a failed savepoint has read."""
+        entries = (entry for reference in references if (entry := reference()) is not None)
+        results = (self._find(entry.__class__, str(_get_key(entry))).get(id(entry)) for entry in entries)
+        _note_undone(filter(None, results))
 
     def _supersede(self, model: type, key: object, accepted: Collection[int]) -> None:
         """Record a write of a row, and accept the in-place changes of the entries with these `id()` values."""
@@ -188,6 +197,13 @@ def _estimate_size(result: _Result) -> int:
 
 def _has_changed(result: _Result) -> bool:
     return fingerprint(result.values) != result.form
+
+
+def _note_undone(results: Iterable[_Result]) -> None:
+    for result in filter(_has_changed, results):
+        for changed in filter(_has_changed, _split(result)):
+            (entry,) = changed.entries
+            note_undone(instance_state(entry), JSON_ATTRIBUTES[entry.__class__])
 
 
 def _weaken(result: _Result) -> _Result | list[tuple[ref[Any], Any]]:

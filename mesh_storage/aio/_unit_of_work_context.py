@@ -215,6 +215,8 @@ def _discard_edits(transaction: AsyncTransaction) -> None:
     """Keep a later `update`, such as one that records the failure, from storing the edits of the failed block."""
     if transaction.session is not None:
         transaction.session.lifecycle.discard_edits()
+    if transaction.objects.entries is not None:
+        transaction.objects.entries.note_rollback()
 
 
 def _is_running(owner: object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
-from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm import NO_VALUE, InstanceState
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import INIT_LISTENERS, get_listeners, originals_of
@@ -62,7 +62,7 @@ def check_stored(entry: object) -> None:
         # `+=` changes a list in place, and then assigns it.
         is_mutated = isinstance(original, (dict, list)) and original is state.dict.get(name)
         if is_mutated or state.attrs[name].history.has_changes():
-            raise refuse_edit(entry, name, "assigned")
+            raise refuse_edit(entry, name, "changed in place" if original is NO_VALUE else "assigned")
 
 
 def refuse_edit(entry: object, name: str, edit: Literal["assigned", "changed in place"]) -> InvalidInputError:

@@ -233,7 +233,7 @@ def test_increased_version_does_not_overwrite_another_write(storage, define):
     rack.name = "mine"
     rack.version += 1
     racks.update_many(model.id == 1, values={"name": "theirs"})
-    with pytest.raises(ConflictError):
+    with pytest.raises(InvalidInputError, match="flag_modified"):
         racks.update(rack)
     assert (racks.get(1).name, racks.get(1).version) == ("theirs", 2)
 

@@ -296,7 +296,7 @@ def test_change_in_place_of_a_failed_savepoint_is_not_stored(storage):
         with undone(uow):
             entry.state["load"] -= 500
             uow.node_states.update(entry)
-        with pytest.raises(InvalidInputError, match="a failed savepoint could not undo"):
+        with pytest.raises(InvalidInputError, match="a rollback could not undo"):
             uow.node_states.update(entry)
     assert storage.node_states.get("key").state == {"load": 1}
 

@@ -272,3 +272,14 @@ def test_private_attribute_is_not_stored_in_a_deferred_column(uow, declared, use
         page._html = "not for the database"
     (uow.session if uses_session else uow.repository(model)).add(page)
     assert uow.session.scalars(select(model.html)).all() == [None]
+
+
+def test_first_one_to_one_child_conflicts_with_one_that_was_added_after_the_commit(storage, accounts, raw):
+    accounts.add(Account(id=2))
+    with storage.unit_of_work() as uow:
+        account = uow.repository(Account).get(2, load=[Account.profile])
+        uow.commit()
+        raw.execute("INSERT INTO profiles (account_id) VALUES (2)")
+        account.profile = Profile()
+        with pytest.raises(ConflictError, match=r"Account\.profile"):
+            uow.commit()

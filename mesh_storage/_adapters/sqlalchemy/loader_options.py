@@ -2,7 +2,7 @@
 
 # pyright: reportPrivateUsage=false
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -50,6 +50,20 @@ def get_load_options(state: InstanceState[Any]) -> tuple[tuple[Any, ...], list[A
     """Return the options that apply to an object's lazy loads, and the relationships by which their query found it."""
     options = tuple(state.load_options)
     return options, list_path(state.load_path) if options else []
+
+
+def set_load_options(state: InstanceState[Any], options: tuple[Any, ...]) -> None:
+    """Replace the options that apply to an object's lazy loads."""
+    state.load_options = options
+    if state.load_path.is_root:  # No query of a Session has loaded the object.
+        state.load_path = state.load_path[state.mapper]
+
+
+def remove_options(statement: Any, options: Collection[Any]) -> Any:
+    """Return a copy of a statement without some of its options."""
+    copied = statement.options()
+    copied._with_options = tuple(option for option in copied._with_options if option not in options)
+    return copied
 
 
 def inherit_load_options(

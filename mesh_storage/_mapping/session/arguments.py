@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
 from typing import Any, cast
 
 from sqlalchemy.orm import InstanceState, Session
@@ -13,11 +14,15 @@ from mesh_storage._adapters.sqlalchemy.object_copies import copy_objects
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange
 from mesh_storage._mapping.caller_objects import CallerObjects
 from mesh_storage._mapping.detached_objects import ARGUMENT
+from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import LoadedRelationships
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.load_filters import copy_filters
+from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.shared_values import copy_shared_documents
-from mesh_storage.models.base import READER
+from mesh_storage._mapping.session.stale_versions import name_version
+from mesh_storage._mapping.write_values import preparer_of
+from mesh_storage.models.base import OMITTED, READER
 from mesh_storage.models.labels import copy_assigned_labels
 
 _State = InstanceState[Any]
@@ -26,24 +31,24 @@ _State = InstanceState[Any]
 class Arguments:
     """The outside objects of one call, including the related ones, and the copies that join the session for them."""
 
-    def __init__(self, session: Session, objects: CallerObjects, entities: Sequence[Any]) -> None:
+    def __init__(
+        self, session: Session, objects: CallerObjects, outdated: OutdatedObjects, entities: Sequence[Any]
+    ) -> None:
         self._session = session
         self._objects = objects
         self._roots = {*map(instance_state, entities)}
         reachable = writing.traverse(session, [*map(instance_state, entities)])
-        self._changes = {state: changes for state, changes in reachable.items() if state.session is not session}
-        self.written_before = [
-            state for state in self._changes if objects.detached is not None and state in objects.detached.written
-        ]
-        """The objects that an earlier call has written. The session's objects may have changed their rows since."""
-        for state in self._changes:
+        self._outside = {state: changes for state, changes in reachable.items() if state.session is not session}
+        """The objects to copy, each with its loaded or changed relationships."""
+        self.doubtful = list_doubtful(objects, outdated, self._outside)
+        for state in self._outside:
             objects.scopes.admit(state)
             objects.watch_detached(state, ARGUMENT)
-        for state in self._roots.intersection(self._changes):
+        for state in self._roots.intersection(self._outside):
             writing.unload_former_children(state)
-        for state in self._changes:
+        for state in self._outside:
             writing.settle_backrefs(state)
-        self._copies = copy_objects(self._changes)
+        self._copies = copy_objects(self._outside)
         for state, copied in self._copies.items():
             copy_filters(state, instance_state(copied))
             if hasattr(copied, READER):
@@ -57,7 +62,7 @@ class Arguments:
         """After the write, give the caller's objects their keys, versions and other stored values."""
         session = self._session
         self._objects.scopes.forget(map(instance_state, self._copies.values()))
-        changes = [change for group in self._changes.values() for change in group]
+        changes = [change for group in self._outside.values() for change in group]
         affected = self._roots.union(*(change.added for change in changes), *(change.deleted for change in changes))
         written = [state for state in self._copies if state.modified or state.key is None or state in affected]
         related = [LoadedRelationships(state.obj()) for state in written]
@@ -77,7 +82,7 @@ class Arguments:
             self._objects.watch_detached(state, ARGUMENT, is_written=True)
 
     def _settle_relationships(self, state: _State, own: Any) -> None:
-        for change in self._changes[state]:
+        for change in self._outside[state]:
             link = change.relationship
             if link.key in originals_of(state):
                 change.settle(None)
@@ -88,3 +93,32 @@ class Arguments:
                     backref.exchange(state, instance_state(own))
         parents_of(state).clear()
         state.modified = bool(originals_of(state))
+
+
+def list_doubtful(objects: CallerObjects, outdated: OutdatedObjects, outside: Iterable[_State]) -> list[_State]:
+    """Return the outside objects that this unit of work has held or written, and whose rows may have changed since."""
+    written = () if objects.detached is None else objects.detached.written
+    held = (state for state in outside if state in written or state in outdated.unverified)
+    return [state for state in held if state.key is not None and not _has_assigned_identity(state)]
+
+
+def _has_assigned_identity(state: _State) -> bool:
+    """Return whether the caller has given an object another key, or the version that the write should compare."""
+    return not originals_of(state).keys().isdisjoint([*model_of(state.class_).keys, name_version(state) or ""])
+
+
+@contextmanager
+def hiding_omitted(states: Iterable[_State]) -> Generator[None]:
+    """Keep `Session.merge` from copying the columns that the caller has never set, but that a write has filled in."""
+    hidden = [
+        (state.dict, name, state.dict.pop(name))
+        for state in states
+        if state.key is not None and OMITTED in vars(state).get("info", ())
+        for name in preparer_of(model_of(state.class_)).list_omitted(state.obj()) & state.dict.keys()
+        if name != name_version(state)
+    ]
+    try:
+        yield
+    finally:
+        for attributes, name, value in hidden:
+            attributes[name] = value

@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
-from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, Session
+from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 from sqlalchemy.orm.exc import StaleDataError
 
@@ -30,6 +31,7 @@ from mesh_storage.errors import ConflictError
 from mesh_storage.models.inspection import public_name
 
 _State = InstanceState[Any]
+type _ReadValues = dict[_State, dict[str, Any]]
 type Rows = dict[_State, dict[str, Any] | None]
 
 
@@ -46,38 +48,44 @@ def check_flush(session: Session, outdated: OutdatedObjects, changed: list[Any],
         ConflictError: A column that the flush writes, or the parent of an object that it deletes, has changed.
     """
     dirty = [*map(instance_state, changed)]
-    doomed = [*map(instance_state, deleted)]
-    expected = {state: list_read_values(state, outdated) for state in filter(outdated.unverified.__contains__, dirty)}
-    parents = {state: _list_parent_keys(state, outdated) for state in filter(outdated.unverified.__contains__, doomed)}
-    removals = [
-        (change, child)
-        for change in _list_child_changes(outdated.relationships.intersection(dirty))
-        for child in change.deleted
-        if child.persistent
-    ]
+    if outdated.columns:
+        dirty += _flag_added_children(outdated, _list_child_changes([*map(instance_state, session.new), *dirty]))
+    deletions = [*map(instance_state, deleted)]
+    read_values = {state: list_read_values(state, outdated) for state in dirty if state in outdated.unverified}
+    parent_keys = {state: _list_parent_keys(state, outdated) for state in deletions if state in outdated.unverified}
+    changes = _list_child_changes(outdated.relationships.intersection(dirty))
+    removed_children = [(change, child) for change in changes for child in change.deleted if child.persistent]
     # These collections have a pending change, so `reload_cascades` has to leave them as they are.
-    cascading = _list_child_changes(outdated.relationships & list_cascade({*doomed, *find_orphans(changed)}))
-    members = [(change, child) for change in cascading for child in change.unchanged]
-    needed = [state for state, values in (*expected.items(), *parents.items()) if values]
-    rows = lock_rows(session, [*needed, *(child for _, child in (*removals, *members))])
-    for change, child in removals:
+    cascading = _list_child_changes(outdated.relationships & list_cascade({*deletions, *find_orphans(changed)}))
+    cascaded_children = [(change, child) for change in cascading for child in change.unchanged]
+
+    compared = [state for state, values in (*read_values.items(), *parent_keys.items()) if values]
+    rows = lock_rows(session, [*compared, *(child for _, child in (*removed_children, *cascaded_children))])
+    for change, child in removed_children:
         if not _has_parent(rows[child], change):
             _leave_child(change, child)
-            expected[child] = list_read_values(child, outdated) if child in expected else {}
-    for change, child in members:
+            if child in read_values:
+                read_values[child] = list_read_values(child, outdated)
+    for change, child in cascaded_children:
         if rows[child] is not None and not _has_parent(rows[child], change):
             raise _explain_conflict(change.state, change.relationship.key)
-    for state, values in parents.items():
-        # A foreign key that has become NULL does not belong to another parent.
-        row = rows.get(state) or {}
-        check_row(session, state, {name: values[name] for name in values if row.get(name) is not None}, row)
-    for state, values in expected.items():
-        check_row(session, state, values, rows.get(state))
-    for state, values in expected.items():
+    _check_single_children(session, _list_child_changes(outdated.relationships.intersection(dirty)))
+    _check_columns(session, rows, parent_keys, read_values)
+
+    for state, values in read_values.items():
         outdated.note_verified(state, values)
     for state in outdated.columns.intersection(dirty):
         keep_assignments(state)
     reload_cascades(session, outdated, find_orphans(changed), only_outdated=True)
+
+
+def _check_columns(session: Session, rows: Rows, parent_keys: _ReadValues, read_values: _ReadValues) -> None:
+    for state, values in parent_keys.items():
+        # A foreign key that has become NULL does not belong to another parent.
+        row = rows.get(state) or {}
+        check_row(session, state, {name: values[name] for name in values if row.get(name) is not None}, row)
+    for state, values in read_values.items():
+        check_row(session, state, values, rows.get(state))
 
 
 def check_parents(session: Session, outdated: OutdatedObjects, entity: Any) -> None:
@@ -131,7 +139,7 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
     columns = preparer_of(model).columns
     if columns.version in columns.ours:  # The application's own SQL may forget to increase a version of its models.
         return {}
-    names = {name for name in columns.writable & originals_of(state).keys() if state.attrs[name].history.has_changes()}
+    names = {name for name in columns.writable & originals_of(state).keys() if _may_depend_on_read(state, name)}
     for change in RelationshipChange.find_all(state):
         if change.relationship.direction is MANYTOONE and (change.added or change.deleted or not change.current):
             names.update(link.own_name for link in find_links(change.relationship))
@@ -140,6 +148,17 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
     names -= {name for name, value in state.dict.items() if is_sql(value.__class__)}
     values = {name: _find_read_value(state, name, outdated) for name in names}
     return {name: value for name, value in values.items() if value is not NO_VALUE}
+
+
+def _may_depend_on_read(state: _State, name: str) -> bool:
+    """Return False if the caller has assigned a value of its own that merely equals the one that was read."""
+    if state.attrs[name].history.has_changes():
+        return True
+    if any(name == part.key for composite in state.mapper.composites for part in composite.props):
+        return True  # A change of one part assigns all of them.
+    # `name = form.get("name", node.name)` assigns the object that was read. For None or 0, so does a literal.
+    value = state.dict.get(name)
+    return value is originals_of(state)[name] and mutation_tracking.copy_value(value) is not value
 
 
 def check_row(session: Session, state: _State, expected: Mapping[str, Any], row: Mapping[str, Any] | None) -> None:
@@ -165,9 +184,38 @@ def keep_assignments(state: _State) -> None:
             flag_modified(state.obj(), name)
 
 
+def _flag_added_children(outdated: OutdatedObjects, changes: list[RelationshipChange]) -> list[_State]:
+    """Flag the foreign keys of the outdated children that get a parent, which SQLAlchemy assigns only in the flush."""
+    children: list[_State] = []
+    for change in changes:
+        for child in outdated.columns.intersection(change.added):
+            names = {link.related_name for link in find_links(change.relationship)} - {*model_of(child.class_).keys}
+            for name in (names & child.dict.keys()) - originals_of(child).keys():
+                flag_modified(child.obj(), name)
+                children.append(child)
+    return children
+
+
+def _check_single_children(session: Session, changes: list[RelationshipChange]) -> None:
+    """Raise `ConflictError` if a parent that gets its first one-to-one child has got another one since the read."""
+    groups = defaultdict[tuple[Any, RelationshipProperty[Any]], list[_State]](list)
+    for change in changes:
+        if change.added and not change.deleted and not change.relationship.uselist:
+            groups[change.state.class_, change.relationship].append(change.state)
+    for (class_, link), parents in groups.items():
+        model = model_of(class_)
+        query = sa.select(*model.key_attributes).where(link.class_attribute.has())
+        query = query.where(model.has_any_key([parent.identity or () for parent in parents]))
+        taken = {model.canonical_key(key) for key in session.connection().execute(query)}
+        for parent in parents:
+            if model.canonical_key(parent.identity or ()) in taken:
+                raise _explain_conflict(parent, link.key)
+
+
 def _find_read_value(state: _State, name: str, outdated: OutdatedObjects) -> Any:
     if (document := mutation_tracking.get_documents(state).get(name)) is not None:
-        return _Fingerprint(document[1])
+        value, stored = document
+        return value if mutation_tracking.fingerprint(value) == stored else _Fingerprint(stored)
     original = originals_of(state).get(name, state.dict.get(name, NO_VALUE))
     if original is NO_VALUE:
         original = outdated.flagged.get((state, name), NO_VALUE)
@@ -186,10 +234,11 @@ def _is_unchanged(session: Session, model: ModelInfo[Any], row: Mapping[str, Any
         return True
     if mutation_tracking.binds_same(read, row[name], column.type):
         return True
-    if isinstance(stored_type(column.type), sa.JSON) or read is None or row[name] is None:
+    if read is None or row[name] is None:
         return False
     # An object keeps the value that it was given, which the server may have rounded or normalized, as for REAL.
-    is_same = sa.cast(sa.cast(sa.literal(read, column.type), column.type), sa.Text) == sa.cast(column, sa.Text)
+    compared = JSONB if isinstance(stored_type(column.type), sa.JSON) else sa.Text
+    is_same = sa.cast(sa.cast(sa.literal(read, column.type), column.type), compared) == sa.cast(column, compared)
     has_key = (key == sa.literal(row[part], key.type) for part, key in zip(model.keys, model.ties, strict=False))
     query = sa.select(is_same).select_from(model.mapper.persist_selectable).where(*has_key)
     return bool(session.connection().scalar(query))
@@ -229,6 +278,7 @@ def _explain_conflict(state: _State, name: str) -> ConflictError:
     model = model_of(state.class_)
     return ConflictError(
         f"{model.name}.{public_name(name)} has changed in the database since the {model.name} "
-        f"{model.describe_key(state.identity or ())} was read; read it and change it again",
+        f"{model.describe_key(state.identity or ())} was read; discard the edit with a rollback or "
+        "session.refresh(), and change it again",
         compared=(state.key, name),
     )

@@ -6,7 +6,7 @@ added the others, it would show another tenant's rows, and `host.disks.clear()` 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -15,8 +15,8 @@ from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, RelationshipProp
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import EAGER
-from mesh_storage._adapters.sqlalchemy.loader_options import get_load_options, list_load_steps
-from mesh_storage._mapping.related_objects import Loaded, list_related
+from mesh_storage._adapters.sqlalchemy.loader_options import get_load_options, list_load_steps, set_load_options
+from mesh_storage._mapping.related_objects import Loaded, list_loaded, list_related
 
 _State = InstanceState[Any]
 
@@ -39,7 +39,7 @@ _ONLY_MEMBERS = LoadFilter(members=())
 _recorded = WeakKeyDictionary[_State, dict[str, LoadFilter]]()
 """The filters outlive their Session, because a detached object may join another one."""
 _expired = WeakKeyDictionary[_State, set[str]]()
-"""Those of the recorded relationships that a rollback has expired, and that no query has loaded since."""
+"""Those of the recorded relationships that are not loaded, for example after a rollback."""
 
 
 class QueryFilters:
@@ -73,6 +73,31 @@ class QueryFilters:
             self._by_link[key] = self._build(link, path)
         return self._by_link[key]
 
+    def apply_to_lazy_loads(self, states: Collection[_State]) -> None:
+        """Give outdated objects that the query has found its filters, for the relationships that it has not loaded.
+
+        A filter replaces only the former one for the same relationship or model, so an unrelated one widens nothing.
+        """
+        new = [option for option in self._options if _get_filtered_entity(option) and option.propagate_to_loaders]
+        entities = {*map(_get_filtered_entity, new)}
+
+        def combine(former: tuple[Any, ...]) -> tuple[Any, ...]:
+            return (*(option for option in former if _get_filtered_entity(option) not in entities), *new)
+
+        combined: dict[tuple[Any, ...], LoadFilter] = {}  # The objects of one query then share one reload.
+        for pair, former in find_filters(list_loaded(states)).items():
+            criteria = self.choose(pair[1]).criteria
+            if criteria or (new and former.members is None):
+                updated = LoadFilter(criteria or former.criteria, combine(former.options), former.execution_options)
+                record_filter(pair, combined.setdefault((pair[1], former), updated))
+        filtered_links = {step.path[-1] for step in self._steps if step.criteria}
+        for state in states:
+            if new:
+                set_load_options(state, combine(get_load_options(state)[0]))
+            for link in filtered_links.intersection(state.mapper.relationships):
+                if link.key not in state.dict and self.choose(link).criteria:
+                    record_expiry((state, link), self.choose(link))
+
     def _build(self, link: RelationshipProperty[Any], path: list[Any] | None) -> LoadFilter:
         steps = [step for step in self._steps if step.path[-1] is link and path in (None, step.path[:-1])]
         is_ambiguous = len(steps) > 1 and any(step.criteria for step in steps)
@@ -102,13 +127,13 @@ def record_expiry(loaded: Loaded, load_filter: LoadFilter) -> None:
     _expired.setdefault(loaded[0], set()).add(loaded[1].key)
 
 
-def take_lazy_filter(state: _State, name: str) -> LoadFilter:
-    """Return the filter to add to a lazy load. Without a rollback, only the options of the object's query apply."""
+def take_lazy_filter(state: _State, name: str) -> LoadFilter | None:
+    """Return the filter for a lazy load after a rollback, or None to let the options of the object's query apply."""
     if name in _expired.get(state, ()):
         _expired[state].remove(name)
-        return _recorded[state][name]
+        return _recorded.get(state, {}).get(name)
     _recorded.get(state, {}).pop(name, None)
-    return WHOLE
+    return None
 
 
 def copy_filters(source: _State, target: _State) -> None:
@@ -141,6 +166,10 @@ def _add_members(loaded: Loaded, load_filter: LoadFilter) -> LoadFilter:
     state, link = loaded
     current = (instance_state(member).key for member in list_related(state.dict, link))
     return LoadFilter(members=tuple(filter(None, dict.fromkeys((*load_filter.members, *current)))))
+
+
+def _get_filtered_entity(option: Any) -> Any:
+    return (option.entity or option.root_entity) if isinstance(option, LoaderCriteriaOption) else None
 
 
 def _is_never_loaded(link: RelationshipProperty[Any]) -> bool:

@@ -72,7 +72,7 @@ class OutdatedObjects:
     def note_commit(self) -> None:
         self.columns = set(map(instance_state, self._session.identity_map.values()))
         self.relationships = {state for state, _ in list_loaded(self.columns)}
-        self.unverified = dict.fromkeys(self.columns, _NO_NAMES)
+        self.unverified = dict.fromkeys([*self.columns, *self._list_detached()], _NO_NAMES)
         self.flagged = {}
         self.opaque = {}
         for state in self.columns:
@@ -82,8 +82,15 @@ class OutdatedObjects:
                     self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
 
     def note_rollback(self) -> None:
-        """Forget what was read, because the rollback expires all objects."""
-        self.unverified = {}
+        """Forget what was read, because the rollback expires all objects of the session."""
+        self.unverified = dict.fromkeys(self._list_detached(), _NO_NAMES)
+
+    def note_close(self) -> None:
+        """Make a later write compare the objects that closing the session is about to detach."""
+        self.unverified.update(dict.fromkeys(map(instance_state, self._session.identity_map.values()), _NO_NAMES))
+
+    def _list_detached(self) -> list[_State]:
+        return [state for state in self.unverified if state.obj() is not None and state.detached]
 
     def add(self, states: Collection[_State], *, needs_check: bool = False) -> None:
         """Include objects from outside, which this transaction has not read."""

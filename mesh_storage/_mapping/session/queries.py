@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import false
-from sqlalchemy.orm import InstanceState, ORMExecuteState, Session
+from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import (
@@ -18,13 +18,19 @@ from mesh_storage._adapters.sqlalchemy import (
     options_of,
     peek_objects,
 )
-from mesh_storage._adapters.sqlalchemy.loader_options import loads_expression, watching_lookups
+from mesh_storage._adapters.sqlalchemy.loader_options import (
+    get_load_options,
+    loads_expression,
+    remove_options,
+    watching_lookups,
+)
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
 from mesh_storage._mapping.session.load_filters import (
     WHOLE,
     QueryFilters,
     find_filters,
+    has_filters,
     record_expiry,
     record_filter,
     take_lazy_filter,
@@ -60,7 +66,7 @@ class SessionQueries:
         if self._has_filters:
             loaded = list_loaded(map(instance_state, self._session.identity_map.values()))
             for pair, load_filter in find_filters(loaded).items():
-                if load_filter is not WHOLE:
+                if has_filters(pair[0]):
                     record_expiry(pair, load_filter)
                     self._outdated.relationships.add(pair[0])  # A deletion has to load the other children too.
 
@@ -131,6 +137,10 @@ class SessionQueries:
             loaded = seen.list_loaded_by_query()
         finally:
             seen.restore()
+        if filters:
+            filters.apply_to_lazy_loads(
+                [state for state in seen.known if state in outdated.columns or state in outdated.relationships]
+            )
         if self._has_filters:
             new = (self._session.identity_map.get(key) for key in seen.new_keys)
             for pair in (*loaded, *list_loaded(instance_state(entity) for entity in new if entity is not None)):
@@ -153,9 +163,11 @@ def _filter_lazy_load(executed: ORMExecuteState, parent: _State) -> None:
     path: Any = executed.loader_strategy_path
     link = path[-1]
     load_filter = take_lazy_filter(parent, link.key)
-    if load_filter is WHOLE:
+    if load_filter is None:
         return
-    statement: Any = executed.statement
+    # A later query may have loaded the relationship with another filter than the parent's own query.
+    former = [option for option in get_load_options(parent)[0] if isinstance(option, LoaderCriteriaOption)]
+    statement = remove_options(executed.statement, former)
     if load_filter.members is not None and not link.entity.is_aliased_class:
         identities = [key[1] for key in load_filter.members]
         statement = statement.where(model_of(link.mapper.class_).has_any_key(identities) if identities else false())

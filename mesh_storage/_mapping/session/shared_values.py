@@ -30,14 +30,18 @@ class SharedValues:
     def __init__(self) -> None:
         self._roots: dict[int, tuple[object, object]] = {}
         """Maps the `id()` of a container to the container, which keeps that id in use, and to its value."""
+        self._unexplored: dict[int, tuple[object, bytes]] = {}
+        """The values whose nested containers are not yet in `_roots`, with their fingerprints. Few blocks need them."""
 
-    def add(self, value: object) -> None:
+    def add(self, value: object, form: bytes) -> None:
         self._roots[id(value)] = value, value
+        self._unexplored[id(value)] = value, form
 
     def keep_only(self, states: Iterable[InstanceState[Any]]) -> None:
         """Forget the values that have been replaced, or whose objects have been freed."""
         current = {id(value) for state in states for value, _ in get_documents(state).values()}
         self._roots = {key: pair for key, pair in self._roots.items() if id(pair[1]) in current}
+        self._unexplored = {key: pair for key, pair in self._unexplored.items() if key in current}
 
     def untie(self, state: InstanceState[Any], name: str) -> None:
         """Copy a value that was assigned. One that was changed in place stays, because the caller may still edit it."""
@@ -45,12 +49,21 @@ class SharedValues:
         owners = get_owners(value)
         if is_own(state, name):
             if fingerprint(value) != get_documents(state)[name][1]:
+                if any(_list_parts(value)):
+                    self._explore_unchanged()
                 self._copy_borrowed_parts(value)
         elif [*owners] == [state]:  # SQLAlchemy has made this wrapper for the object, but shares the nested values.
             for key, part in _list_parts(value):
                 _set_part(value, key, copy_value(part))
         else:
             _replace_with_copy(state, name)
+
+    def _explore_unchanged(self) -> None:
+        """Record the owners of nested containers. A value that has changed since its read may have borrowed some."""
+        unexplored, self._unexplored = self._unexplored, {}
+        for value, form in unexplored.values():
+            if any(_list_parts(value)) and fingerprint(value) == form:
+                self._copy_borrowed_parts(value)
 
     def _copy_borrowed_parts(self, value: object) -> None:
         """Copy the parts that belong to another object, as after `event.data["before"] = document.data`."""

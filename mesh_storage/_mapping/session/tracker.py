@@ -88,8 +88,8 @@ class SessionTracker:
             self._tracked.add(state)
             self.has_documents = True
             self._volatile_columns |= _volatile_columns(state.mapper)
-            for value, _ in documents.values():
-                self._sharing.add(value)
+            for value, form in documents.values():
+                self._sharing.add(value, form)
                 if not _reports_changes(value):
                     self._silent.add(state)
             self._kept.append(entity)

@@ -139,7 +139,10 @@ class AsyncSessionLifecycle:
 
     def _roll_back_objects(self) -> None:
         self._stored.added_or_deleted.clear()
-        self._outdated.note_rollback()
+        if not self._session.in_transaction() and any(entity in self._session for entity, _ in self._tracker.sweep()):
+            autobegin(self._session)  # Unlike an assignment, a change in place after a commit has not begun one.
+        if self._session.in_transaction():  # Otherwise, SQLAlchemy expires nothing.
+            self._outdated.note_rollback()
         if not self._session.is_active:
             # SQLAlchemy has already rolled back, and would warn about changes made since then.
             self._expunge_each([*self._session.new, *self._session.dirty, *self._session.deleted])

@@ -195,6 +195,7 @@ class AsyncNestedTransactions:
             is_edited = session.new or session.deleted or any(map(session.is_modified, session.dirty))
             connection.has_lost_writes |= bool(is_edited or self._tracker.sweep())
         if not self._transaction.options.read_only:
+            self._outdated.note_close()
             for entity in (*session.identity_map.values(), *session.new):
                 self._transaction.objects.watch_detached(instance_state(entity), CLOSED)
 

@@ -32,8 +32,10 @@ from mesh_storage._mapping.detached_objects import ARGUMENT, REJECTED
 from mesh_storage._mapping.edit_listeners import watch_edits
 from mesh_storage._mapping.related_objects import LoadedRelationships, list_cascade
 from mesh_storage._mapping.session import writing
+from mesh_storage._mapping.session.arguments import hiding_omitted, list_doubtful
 from mesh_storage._mapping.session.bulk import check_bulk_labels, check_bulk_statement
 from mesh_storage._mapping.session.cascades import reload_cascades
+from mesh_storage._mapping.session.conflicts import check_row, list_read_values, lock_rows
 from mesh_storage._mapping.session.load_filters import has_filters
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.session.queries import SessionQueries
@@ -241,10 +243,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
             self.json_tracker.note(entity)
         if stored and objects.is_callers:
             self.outdated.add(stored)
-        for copy, own in copies:
-            writing.show_stored(copy, own)
-            writing.unload_changed_relationships(instance_state(copy))
-            objects.watch_detached(instance_state(copy), ARGUMENT, is_written=True)
+        self._release_duplicates(copies)
         for loaded in related:
             if loaded.entity in self and (untrue := loaded.find_untrue()):
                 self.expire(loaded.entity, [relationship.key for relationship in untrue])
@@ -259,22 +258,51 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         with self.no_autoflush:
             return writing.attach(self, self._joined.objects.scopes, [*entities, *linked], skips_parents=is_plain_call)
 
+    def check_outside_objects(self, states: list[_State]) -> None:
+        """Raise `ConflictError` if a column that the caller has changed differs from its last read or write."""
+        expected = {state: list_read_values(state, self.outdated) for state in states}
+        if expected := {state: values for state, values in expected.items() if values}:
+            known = (self.session_rows.get_known(state.obj()) for state in expected)
+            self.flusher.flush_with([entity for entity in known if entity is not None])
+            for state, row in lock_rows(self, expected).items():
+                check_row(self, state, expected[state], row)
+
+    def add(self, instance: object, *args: Any, **kwargs: Any) -> None:
+        """Add an object. If it refers to an argument of `put` or `update`, link it to the session's object instead."""
+        detached = self._joined.objects.detached
+        if detached is not None and hasattr(instance, STATE):
+            _, *related = writing.traverse(self, [instance_state(instance)])
+            if any(state in detached and self.session_rows.get_known(state.obj()) is not None for state in related):
+                copies, _ = self._attach([instance])
+                self._release_duplicates(copies)
+                return
+        super().add(instance, *args, **kwargs)
+
+    def _release_duplicates(self, copies: list[tuple[Any, Any]]) -> None:
+        for copy, own in copies:
+            writing.show_stored(copy, own)
+            writing.unload_changed_relationships(instance_state(copy))
+            self._joined.objects.watch_detached(instance_state(copy), ARGUMENT, is_written=True)
+
     def merge[T](self, instance: T, *, load: bool = True, **options: Any) -> T:
         """Merge an object, but copy its JSON values. SQLAlchemy would share them with the merged object."""
         given = _list_merged(instance)
+        objects = self._joined.objects
+        outside = [state for state in given if state.session is not self]
+        if load:
+            self.check_outside_objects(list_doubtful(objects, self.outdated, outside))
         if load and self.outdated.columns:  # The changes must be relative to the current rows.
             keys = (member.key or member.mapper.identity_key_from_instance(member.obj()) for member in given)
             known = (entity for entity in map(self.identity_map.get, keys) if entity is not None)
             self.outdated.renew({*map(instance_state, known)})
-        merged = super().merge(instance, load=load, **options)
-        outside = [state for state in given if state.session is not self]
+        with hiding_omitted(outside if load else ()):
+            merged = super().merge(instance, load=load, **options)
         shared = {id(value) for state in outside for value in state.dict.values()}
         for state in _list_merged(merged):
             copy_shared_documents(state, shared)
             # Without `load`, SQLAlchemy replaces the values without a public event.
             if not load and not any(self.json_tracker.changed_in_place([state.obj()])):
                 self.session_rows.note_stored(state.obj())
-        objects = self._joined.objects
         if load and objects.detached is not None:
             for state in filter(objects.detached.__contains__, outside):
                 objects.watch_detached(state, ARGUMENT)
@@ -294,7 +322,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         entities = [*given]
         detached = self._joined.objects.detached
         for number, entity in enumerate(entities):
-            is_argument = detached is not None and getattr(entity, STATE, None) in detached.written
+            is_argument = detached is not None and hasattr(entity, STATE) and instance_state(entity) in detached
             if is_argument and (own := self.session_rows.get_known(entity)) is not None:
                 entities[number] = own
         states = {instance_state(entity) for entity in entities if hasattr(entity, STATE)}

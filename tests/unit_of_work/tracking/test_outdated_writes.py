@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.orm import contains_eager, selectinload, with_loader_criteria
+from sqlalchemy.orm import contains_eager, lazyload, selectinload, with_loader_criteria
 
 from mesh_storage import ConflictError, Node
 from tests.support.helpers import executed, ids, refused, run_on, undone
@@ -41,6 +41,81 @@ def test_edit_of_another_column_keeps_both_changes(storage, raw):
         raw.execute("UPDATE reports SET title = 'theirs'")
         report.data["mine"] = 1
     assert raw.execute("SELECT title, data FROM reports").fetchall() == [("theirs", {"mine": 1})]
+
+
+@pytest.mark.parametrize("is_literal", [False, True])
+def test_equal_assignment_conflicts_only_if_it_comes_from_the_read(storage, raw, is_literal):
+    raw.execute("UPDATE sites SET name = 'former'")
+    with suppress(*[ConflictError] * (not is_literal)), storage.begin() as uow:
+        site = uow.repository(Site).get(1)
+        uow.commit()
+        raw.execute("UPDATE sites SET name = 'theirs'")
+        site.name = "former" if is_literal else site.name
+    assert storage.repository(Site).get(1).name == ("former" if is_literal else "theirs")
+
+
+def test_value_that_the_server_has_normalized_is_no_conflict(storage):
+    with storage.begin() as uow:
+        report = uow.repository(Report).add(Report(data={"zero": -0.0}))
+        uow.commit()
+        report.data["zero"] = 1
+    assert storage.repository(Report).get(report.id).data == {"zero": 1}
+
+
+@pytest.mark.parametrize("write", ["update", "put", "merge"])
+@pytest.mark.parametrize("leave", ["close", "expunge_all"])
+def test_object_that_has_left_the_session_after_a_commit_is_compared(storage, raw, leave, write):
+    with storage.unit_of_work() as uow:
+        site = uow.repository(Site).get(1)
+        uow.commit()
+        raw.execute("UPDATE sites SET name = 'theirs'")
+        getattr(uow.session, leave)()
+        site.name += "mine"
+        with pytest.raises(ConflictError):
+            getattr(uow.session if write == "merge" else uow.repository(Site), write)(site)
+
+
+def test_rollback_right_after_a_commit_discards_a_change_in_place(storage):
+    with storage.begin() as uow:
+        report = uow.repository(Report).add(Report())
+        uow.commit()
+        report.readers.append("undone")
+        uow.rollback()
+    assert storage.repository(Report).get(report.id).readers == []
+
+
+@pytest.mark.parametrize("target", [1, 2])
+def test_append_of_a_child_that_moved_after_the_commit_conflicts(storage, raw, target):
+    with storage.unit_of_work() as uow:
+        unit = uow.repository(Unit).get(1)
+        uow.commit()
+        raw.execute("UPDATE units SET rack_id = 3 WHERE id = 1")
+        rack = uow.repository(Rack).get(target, load=[Rack.units])
+        rack.units.append(unit)
+        with pytest.raises(ConflictError, match=r"Unit\.rack_id"):
+            uow.commit()
+
+
+LAZY_FILTERS = {
+    "and_": lambda key: lazyload(Rack.units.and_(Unit.id == key)),
+    "criteria": lambda key: with_loader_criteria(Unit, Unit.id == key),
+}
+
+
+@pytest.mark.parametrize("kind", LAZY_FILTERS)
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_lazy_filter_of_a_query_after_a_commit_replaces_only_the_related_one(storage, kind, is_loaded):
+    def work(session):
+        query = sa.select(Rack).where(Rack.id == 1)
+        rack = session.scalars(query.options(LAZY_FILTERS[kind](1))).one()
+        assert not is_loaded or ids(rack.units) == [1]
+        for option in (LAZY_FILTERS[kind](2), with_loader_criteria(Site, Site.id == 1)):
+            session.commit()
+            assert ids(session.scalars(query.options(option)).one().units) == [2]
+        return rack
+
+    with storage.begin() as uow:
+        assert ids(run_on(uow.session, work).units) == [2]
 
 
 def test_change_in_place_of_a_value_that_changed_after_the_commit_conflicts(storage, raw):
@@ -141,6 +216,14 @@ def test_write_of_a_repository_does_not_hide_a_conflict(storage, node, write, ha
         NODE_WRITES[write](uow.nodes, node)
         held.port = 1
     assert storage.nodes.get(node.id).port == (2 if has_other_writer else 1)
+
+
+def test_second_put_does_not_renew_the_version_of_its_argument(storage):
+    forms = storage.repository(Form)
+    form = forms.put(Form(id=900))
+    forms.update(Form(id=900, text=form.text + "theirs"))
+    with pytest.raises(ConflictError):
+        forms.put(form)
 
 
 def test_assigned_version_that_is_newer_than_the_read_is_accepted(storage):

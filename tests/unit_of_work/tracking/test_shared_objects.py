@@ -6,10 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
+import sqlalchemy as sa
 from sqlalchemy.orm.attributes import flag_modified
 
 from mesh_storage import ConflictError, InvalidInputError, MeshStorageError, Node, Route
-from tests.support.helpers import ids, refused
+from tests.support.helpers import ids, refused, undone
 from tests.unit_of_work.tracking.models import Rack, Report, Site
 
 WRITES = {
@@ -46,6 +47,25 @@ def test_rows_survive_the_reuse_of_a_list(storage, raw, write):
     assert dict(raw.execute("SELECT id, readers FROM reports")) == {1: ["1"], 2: ["2"]}
 
 
+def test_part_of_another_row_is_copied_when_it_is_written(storage, raw):
+    storage.repository(Report).add_many([Report(id=1), Report(id=2, data={"limits": {"cpu": 1}})])
+    with storage.begin() as uow:
+        audit, document = uow.repository(Report).list()
+        audit.data["before"] = document.data["limits"]
+        uow.session.flush()
+        document.data["limits"]["cpu"] = 2
+    assert dict(raw.execute("SELECT id, data FROM reports")) == {1: {"before": {"cpu": 1}}, 2: {"limits": {"cpu": 2}}}
+
+
+def test_bulk_update_gives_each_object_its_own_value(storage, raw):
+    with storage.begin() as uow:
+        first, _ = reports = uow.repository(Report).add_many([Report(id=1), Report(id=2)])
+        uow.session.execute(sa.update(Report).values(data={"cpu": 1}))
+        first.data["cpu"] = 2
+    assert dict(raw.execute("SELECT id, data FROM reports")) == {1: {"cpu": 2}, 2: {"cpu": 1}}
+    assert reports[1].data == {"cpu": 1}
+
+
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, lambda report: pickle.loads(pickle.dumps(report))])  # noqa: S301
 def test_update_of_a_copy_writes_only_the_values_that_changed(storage, raw, duplicate):
     report = duplicate(storage.repository(Report).add(Report(data={"by": "nobody"})))
@@ -56,19 +76,27 @@ def test_update_of_a_copy_writes_only_the_values_that_changed(storage, raw, dupl
 
 
 @pytest.mark.parametrize("in_block", [False, True])
-def test_second_put_keeps_the_columns_that_the_caller_never_set(storage, raw, in_block):
-    def put():
-        if not in_block:
-            return storage.repository(Report).put(report)
-        with storage.begin() as uow:
-            return uow.repository(Report).put(report)
-
-    report = Report(id=1, body="first")
-    put()
+@pytest.mark.parametrize("reuses", ["argument", "result"])
+@pytest.mark.parametrize("write", ["put", "session.merge"])
+def test_second_write_keeps_the_columns_that_the_caller_never_set(storage, raw, in_block, reuses, write):
+    argument = Report(id=1, body="first")
+    with storage.begin() as uow:
+        result = (uow if in_block else storage).repository(Report).put(argument)
     raw.execute("UPDATE reports SET title = 'desired'")
+    report = argument if reuses == "argument" else result
     report.body = "second"
-    put()
+    with storage.begin() as uow:
+        WRITES[write](uow, report)
     assert raw.execute("SELECT title, body FROM reports").fetchall() == [("desired", "second")]
+
+
+def test_argument_of_put_stands_for_the_object_of_the_session(storage):
+    site, node = Site(id=9), Node(name="new", ip_address="10.0.0.2")
+    with storage.begin() as uow:
+        own = [uow.repository(Site).put(site), uow.nodes.put(node)]
+        uow.session.add(Rack(id=9, site=site))
+        uow.session.delete(node)
+    assert (storage.repository(Rack).get(9).site_id, storage.nodes.find(own[1].id)) == (9, None)
 
 
 def test_argument_of_put_gets_its_key_and_version_at_once(storage):
@@ -93,12 +121,44 @@ def test_later_edit_of_an_argument_needs_another_write(storage, node, method, wr
     assert storage.nodes.get(node.id).port == (2 if writes_again else port)
 
 
-def test_update_stores_a_child_that_was_linked_by_its_backref(storage):
+@pytest.mark.parametrize("load", [[], [Site.racks]], ids=["unloaded", "loaded"])
+@pytest.mark.parametrize("is_own", [False, True])
+def test_update_stores_a_child_that_was_linked_by_its_backref(storage, load, is_own):
     with storage.begin() as uow:
-        site = uow.repository(Site).get(2, load=[Site.racks])
+        site = (uow if is_own else storage).repository(Site).get(2, load=load)
         Rack(id=9, site=site)
         uow.repository(Site).update(site)
     assert ids(storage.repository(Site).get(2, load=[Site.racks]).racks) == [3, 9]
+
+
+def test_close_notices_the_write_of_a_with_clause(storage):
+    with storage.unit_of_work() as uow:
+        site = uow.repository(Site).get(2)
+        uow.session.execute(sa.select(sa.update(Site).where(Site.id == 1).values(name="paid").returning(Site.id).cte()))
+        site.name = "received"
+        uow.session.close()
+        with pytest.raises(MeshStorageError, match="closing the session"):
+            uow.commit()
+
+
+@pytest.mark.parametrize("kind", ["entry", "argument"])
+def test_update_refuses_the_change_in_place_of_a_failed_block(storage, kind):
+    report = storage.repository(Report).add(Report())
+    storage.node_states.put("a", {})
+    with suppress(KeyError), storage.begin() as uow:
+        entry = uow.node_states.get("a")
+        uow.repository(Report).update(report)
+        entry.state["undone"] = report.data["undone"] = True
+        raise KeyError
+    with pytest.raises(InvalidInputError, match="a rollback could not undo"):
+        storage.node_states.update(entry) if kind == "entry" else storage.repository(Report).update(report)
+
+
+def test_commit_ignores_the_change_in_place_of_an_entry_that_a_failed_savepoint_has_read(storage):
+    storage.node_states.put("a", {})
+    with storage.begin() as uow, undone(uow):
+        uow.node_states.get("a").state["undone"] = True
+    assert storage.node_states.get("a").state == {}
 
 
 @pytest.mark.parametrize("edits_after_close", [False, True])
@@ -167,6 +227,7 @@ def test_second_read_of_a_node_state_does_not_overwrite_the_first(storage):
 
 MIRROR_MISUSES = {
     "assignment": lambda _, shared: setattr(shared, "port", 1),
+    "del": lambda _, shared: delattr(shared, "port"),
     "labels": lambda _, shared: shared.labels.update(rack="7"),
     "relationship": lambda _, shared: Route(source=shared),
     "update": lambda storage, shared: storage.nodes.update(shared),
