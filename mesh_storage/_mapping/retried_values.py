@@ -26,7 +26,7 @@ class RetriedValues:
         self._seen |= {
             id(cast("object", value)): (f"{type(entity).__name__}.{name}", value, fingerprint(value))
             for entity in objects.undo_edits()
-            for name, value in vars(entity).items()
+            for name, value in instance_state(entity).dict.items()
             if isinstance(value, (dict, list)) and name in instance_state(entity).mapper.columns
         }
         self._assigned |= objects.scopes.kept_assignments

@@ -51,7 +51,9 @@ def note_assignment(name: str, state: InstanceState[Any], value: object, *_: obj
 def note_flagged(state: InstanceState[Any], *_: object) -> None:
     """Report an edit, such as that of `flag_modified`, to the transaction that has returned the entry."""
     entry = state.obj()
-    if callable(reader := getattr(entry, READER, None)) and (objects := reader()) is not None:
+    reader: Any = getattr(entry, READER, None)
+    objects: Any = reader() if callable(reader) else None
+    if objects is not None:
         objects.note_entry_edit(entry)
 
 

@@ -27,7 +27,7 @@ def list_load_steps(option: Any) -> list[LoadStep]:
     """Return the steps of a loader option that concern relationships."""
     steps: list[LoadStep] = []
     for step in getattr(option, "context", ()):
-        strategy = dict(step.strategy or ())
+        strategy: dict[str, Any] = dict(step.strategy or ())
         if "lazy" in strategy:
             is_joined = "eager_from_alias" in step.local_opts or getattr(step, "_of_type", None) is not None
             is_empty = strategy["lazy"] in ("noload", None)
@@ -82,7 +82,7 @@ def watching_lookups(session: Session, callback: Callable[[Any, Any], None]) -> 
     A query fills only the attributes that a known object lacks, and no event precedes that decision.
     """
     identity_map: Any = session.identity_map
-    outer = vars(identity_map).get("get")
+    outer = identity_map.__dict__.get("get")
     get = identity_map.get
 
     def get_and_report(key: Any, default: Any = None) -> Any:

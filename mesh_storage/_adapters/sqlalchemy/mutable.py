@@ -7,10 +7,10 @@ from typing import Any
 from sqlalchemy.orm import InstanceState
 
 
-def get_owners(value: object) -> MutableMapping[InstanceState[Any], str]:
+def get_owners(value: Any) -> MutableMapping[InstanceState[Any], str]:
     """Return the live mapping from the objects to which a value reports its changes to their attribute names."""
     mutable = sys.modules.get("sqlalchemy.ext.mutable")  # Importing it would add a listener to all mappers.
-    if mutable is None or not isinstance(value, mutable.Mutable):
+    if mutable is None or not issubclass(value.__class__, mutable.Mutable):
         return {}
     owners: MutableMapping[InstanceState[Any], str] = value._parents
     return owners

@@ -49,7 +49,7 @@ class UnloadedRelationships:
     def restore(self) -> None:
         """Give back what the query has not loaded. A collection also comes back if it has the same members."""
         for (state, link), (entity, former) in self._former.items():
-            if vars(entity).setdefault(link.key, former) is not former and link.uselist:
+            if state.dict.setdefault(link.key, former) is not former and link.uselist:
                 _keep_or_retire(entity, link, former)
             forget_polymorphic_options(list_members([(state, link)]))
         self._former.clear()

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol
 
 import psycopg
 import sqlalchemy
+from sqlalchemy.exc import SQLAlchemyError
 
 from mesh_storage._adapters.sqlalchemy.listeners import Listeners, ListenerTracker
 from mesh_storage._citus.shard_map import ShardMap
@@ -331,7 +332,7 @@ class AsyncCheckout[TransactionT]:
                 if session is not None:
                     await call_sqlalchemy(session.lifecycle.follow_rollback)
                 await self.roll_back()
-            except (sqlalchemy.exc.SQLAlchemyError, psycopg.Error) as error:
+            except (SQLAlchemyError, psycopg.Error) as error:
                 # The server rolls back the transaction of a lost connection, so only the client side needs closing.
                 logger.debug("rollback failed", exc_info=error)
                 await connection.discard()
