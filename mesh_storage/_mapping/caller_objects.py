@@ -1,6 +1,6 @@
 """The objects of a transaction that are outside its Session."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from weakref import WeakSet, ref
 
@@ -24,18 +24,21 @@ class CallerObjects:
     Most transactions are direct calls that have none, so each part is created when it is first needed.
     """
 
-    __slots__ = (
-        "__weakref__", "_constructed", "_is_in_work", "_is_redelivered", "_restored", "_scopes", "detached", "entries",
-        "is_callers",
-    )  # fmt: skip
-
-    def __init__(self) -> None:
-        self.is_callers = False
-        """Whether the application opened the transaction, which may be read-only."""
-        self.entries: EntryEdits | None = None
-        self.detached: DetachedObjects | None = None
-        self._scopes: Scopes | None = None
-        self._is_in_work: Callable[[], bool] | None = None
+    # These defaults are class attributes, because every call creates an instance.
+    is_callers = False
+    """Whether the application opened the transaction, which may be read-only."""
+    is_attempt = False
+    """Whether the application's work may be called again if the transaction fails."""
+    entries: EntryEdits | None = None
+    detached: DetachedObjects | None = None
+    _may_write = False
+    """Whether the caller may expect that a commit stores its in-place changes."""
+    _scopes: Scopes | None = None
+    _is_in_work: Callable[[], bool] | None = None
+    _is_redelivered = False
+    _constructed: WeakSet[_State] | None = None
+    """The objects that this attempt has constructed, and that a retry constructs again."""
+    _restored: Sequence[Any] = ()
 
     @property
     def scopes(self) -> Scopes:
@@ -45,31 +48,24 @@ class CallerObjects:
         return self._scopes
 
     @property
-    def is_attempt(self) -> bool:
-        """Whether the application's work may be called again if the transaction fails."""
-        return self._is_in_work is not None
-
-    @property
     def has_scopes(self) -> bool:
         return self._scopes is not None
 
-    def hand_to_caller(self) -> None:
+    def hand_to_caller(self, *, may_write: bool) -> None:
         self.is_callers = True
+        self._may_write = may_write
 
     def hand_to_attempt(self, is_in_work: Callable[[], bool], *, is_redelivered: bool) -> None:
         """Prepare for work that may be repeated. A handler's or a task's is repeated after every failure."""
-        self.is_callers = True
+        self.is_callers = self.is_attempt = self._may_write = True
         self._is_in_work = is_in_work
         self._is_redelivered = is_redelivered
-        self._constructed: WeakSet[_State] | None = None
-        """The objects that this attempt has constructed, and that a retry constructs again."""
-        self._restored: list[Any] = []
 
     def watch[T](self, entry: T) -> T:
         """Let the commit refuse an edit of a runtime entry that is not stored."""
         if self.is_callers:
             setattr(entry, READER, ref(self))
-            if (name := JSON_ATTRIBUTES.get(entry.__class__)) is not None:
+            if self._may_write and (name := JSON_ATTRIBUTES.get(entry.__class__)) is not None:
                 self._open_entries().watch([entry], name)
         return entry
 
@@ -78,7 +74,7 @@ class CallerObjects:
         if not self.is_callers:
             return loader.many(rows)
         entries = [*loader.many(rows, ref(self))]
-        if entries and (name := JSON_ATTRIBUTES.get(entries[0].__class__)) is not None:
+        if self._may_write and entries and (name := JSON_ATTRIBUTES.get(entries[0].__class__)) is not None:
             self._open_entries().watch(entries.copy(), name)
         return entries
 
@@ -145,8 +141,8 @@ class CallerObjects:
         """Before a retry, also restore the objects that the work has only edited, and return all restored objects."""
         if self._is_in_work is None:
             return []
-        self._restored = [*self._restored, *self.scopes.undo_edits()]
-        return self._restored
+        self._restored = restored = [*self._restored, *self.scopes.undo_edits()]
+        return restored
 
     def close(self) -> None:
         """Release the watched objects, because the block has ended."""

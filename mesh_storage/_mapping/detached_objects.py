@@ -30,6 +30,9 @@ ARGUMENT = (
 REJECTED = "after a write had rejected the object, or a rollback had detached it; pass it to update()"
 CLOSED = "after closing the session had detached the object; read it again, or pass it to update()"
 
+WAS_WATCHED = "mesh_storage.watched"
+"""A key in `InstanceState.info`, by which a listener can tell a new object from one that it may have to report."""
+
 _MIN_SWEEP_THRESHOLD = 1000
 _WITHOUT_LOADING = PassiveFlag.PASSIVE_NO_INITIALIZE | PassiveFlag.INCLUDE_PENDING_MUTATIONS
 _watchers = WeakKeyDictionary[_State, "tuple[ref[DetachedObjects], str]"]()
@@ -63,6 +66,7 @@ class DetachedObjects:
     def watch(self, state: _State, explanation: str, *, is_written: bool = False) -> None:
         """Refuse the edits that follow. The caller has asked for a write of the earlier ones, or has discarded them."""
         _watchers[state] = ref(self), explanation
+        state.info[WAS_WATCHED] = True
         self._rejoin.pop(state, None)
         if (entity := self._edited.pop(state, None)) is not None:
             self._scopes.on_savepoint_rollback(partial(self._edited.update, {state: entity}))

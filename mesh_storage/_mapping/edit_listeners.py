@@ -11,7 +11,7 @@ from sqlalchemy.orm import InstanceState, Mapper, RelationshipProperty
 
 from mesh_storage._adapters.sqlalchemy import STATE, listen_safely, parents_of
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, Snapshot
-from mesh_storage._mapping.detached_objects import find_watcher
+from mesh_storage._mapping.detached_objects import WAS_WATCHED, find_watcher
 from mesh_storage._mapping.snapshots import COPIED_VALUES
 from mesh_storage._util.callers import EDITING
 from mesh_storage.models.runtime import RUNTIME_MODELS
@@ -79,7 +79,13 @@ def _before_edit(state: _State, column: str | None = None, value: Any = None) ->
 
 
 def _before_assignment(name: str, state: _State, value: Any, *_: object) -> None:
-    if state.session_id is None:
+    if state.session_id is not None:
+        return
+    # Constructors make most assignments. Their objects are neither stored nor watched, and only a retry restores them.
+    if state.key is None and WAS_WATCHED not in state.__dict__.get("info", ()):
+        if (objects := EDITING.get()) is not None and objects.is_attempt:
+            objects.note_edit(state, name, value)
+    else:
         _before_edit(state, name, value)
 
 

@@ -93,14 +93,14 @@ class AsyncUnitOfWorkContext(AbstractAsyncContextManager[AsyncUnitOfWork]):
             transaction.commits.settle_with(self.retry)
         self._uow = AsyncUnitOfWork(transaction, telemetry)
         if self.is_callers and self._options.read_only:
-            transaction.objects.hand_to_caller()
+            transaction.objects.hand_to_caller(may_write=False)
         elif self.is_callers or self.calls_handler:
             outer = OPEN_UNIT.get()
             self.owner = current_owner()
             if self.retry is not None or self.calls_handler:
                 transaction.objects.hand_to_attempt(partial(_is_running, self.owner), is_redelivered=self.calls_handler)
             else:
-                transaction.objects.hand_to_caller()
+                transaction.objects.hand_to_caller(may_write=True)
             self._outer = outer if outer is not None and outer is not self and outer.owner == self.owner else None
             OPEN_UNIT.set(self)
             EDITING.set(transaction.objects)

@@ -278,7 +278,6 @@ def _explain_conflict(state: _State, name: str) -> ConflictError:
     model = model_of(state.class_)
     return ConflictError(
         f"{model.name}.{public_name(name)} has changed in the database since the {model.name} "
-        f"{model.describe_key(state.identity or ())} was read; discard the edit with a rollback or "
-        "session.refresh(), and change it again",
+        f"{model.describe_key(state.identity or ())} was read; roll back, read it and change it again",
         compared=(state.key, name),
     )

@@ -28,6 +28,7 @@ from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
 from mesh_storage._mapping.session.load_filters import (
     WHOLE,
+    LoadFilter,
     QueryFilters,
     find_filters,
     has_filters,
@@ -61,14 +62,15 @@ class SessionQueries:
     def expect_filters(self) -> None:
         self._has_filters = True
 
-    def note_rollback(self) -> None:
-        """Keep the filters of the relationships that SQLAlchemy is about to expire."""
-        if self._has_filters:
-            loaded = list_loaded(map(instance_state, self._session.identity_map.values()))
-            for pair, load_filter in find_filters(loaded).items():
-                if has_filters(pair[0]):
-                    record_expiry(pair, load_filter)
-                    self._outdated.relationships.add(pair[0])  # A deletion has to load the other children too.
+    def keep_filters(self, entities: Iterable[Any]) -> dict[Loaded, LoadFilter]:
+        """Keep the filters of the relationships that SQLAlchemy is about to expire, and return them."""
+        if not self._has_filters:
+            return {}
+        filters = find_filters(list_loaded(filter(has_filters, map(instance_state, entities))))
+        for pair, load_filter in filters.items():
+            record_expiry(pair, load_filter)
+            self._outdated.relationships.add(pair[0])  # A deletion has to load the other children too.
+        return filters
 
     def is_needed(self, statement: Any, execution_options: object) -> bool:
         """Return whether `execute` may have something to do for a statement."""

@@ -12,7 +12,7 @@ from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import attach_loaded, autobegin, expunge_alone, originals_of
 from mesh_storage._mapping.model_info import ModelInfo
-from mesh_storage._mapping.mutation_tracking import changed_since_read
+from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equal_documents
 from mesh_storage._mapping.session import bulk
 from mesh_storage._mapping.session.conflicts import lock_rows
 from mesh_storage._mapping.session.outdated import OutdatedObjects
@@ -162,6 +162,8 @@ class AsyncSessionRows:
 
     def note_stored(self, entity: Any, reloaded: Collection[str] | None = None) -> None:
         """Record an object's current state, or the `reloaded` attributes, as the state stored in the database."""
+        if reloaded is not None:
+            keep_equal_documents(instance_state(entity), reloaded)
         self._tracker.note(entity, reloaded)
         if reloaded is not None:
             self.confirm_version(instance_state(entity))

@@ -308,6 +308,25 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
                 objects.watch_detached(state, ARGUMENT)
         return merged
 
+    def refresh(
+        self, instance: object, attribute_names: Iterable[str] | None = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Refresh an object. Unlike in SQLAlchemy, its relationships keep their filters."""
+        filters = self.queries.keep_filters([instance] if attribute_names is None and instance in self else ())
+        super().refresh(instance, attribute_names, *args, **kwargs)
+        self.outdated.reload({pair: chosen for pair, chosen in filters.items() if pair[1].key in pair[0].dict})
+
+    def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
+        """Expire an object. A relationship loses its filter only if `attribute_names` has it."""
+        if attribute_names is None and instance in self:
+            self.queries.keep_filters([instance])
+        super().expire(instance, attribute_names)
+
+    def expire_all(self) -> None:
+        """Expire all objects, but keep the filters of their relationships."""
+        self.queries.keep_filters(self.identity_map.values())
+        super().expire_all()
+
     def delete(self, instance: object, *args: Any, **kwargs: Any) -> Any:
         """Mark an object as deleted, without cascading to the children that have left it since the last commit."""
         (instance,) = self._prepare_deletion([instance])
@@ -437,7 +456,7 @@ def _after_commit(session: AsyncJoinedSession) -> None:
 
 @event.listens_for(AsyncJoinedSession, "after_rollback")
 def _after_rollback(session: AsyncJoinedSession) -> None:
-    session.queries.note_rollback()
+    session.queries.keep_filters(session.identity_map.values())
     session.lifecycle.note_rollback()
 
 

@@ -172,6 +172,18 @@ def test_reload_keeps_the_filter_of_its_query(storage, raw, query, reader):
 
 
 @pytest.mark.parametrize("query", FILTERED_QUERIES)
+@pytest.mark.parametrize("method", ["refresh", "expire", "expire_all"])
+def test_refresh_and_expiry_keep_the_filter(storage, query, method):
+    def work(session):
+        rack = session.scalars(FILTERED_QUERIES[query].where(Rack.id == 1)).unique().one()
+        getattr(session, method)(*[rack] * (method != "expire_all"))
+        return ids(rack.units)
+
+    with storage.begin() as uow:
+        assert run_on(uow.session, work) == [2]
+
+
+@pytest.mark.parametrize("query", FILTERED_QUERIES)
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("edit", ["clear", "delete"])
 def test_lazy_load_after_a_rollback_keeps_the_filter_but_a_deletion_does_not(storage, raw, query, is_nested, edit):

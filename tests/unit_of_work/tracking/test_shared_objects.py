@@ -47,6 +47,24 @@ def test_rows_survive_the_reuse_of_a_list(storage, raw, write):
     assert dict(raw.execute("SELECT id, readers FROM reports")) == {1: ["1"], 2: ["2"]}
 
 
+def test_value_that_was_read_stays_the_objects_own_after_a_reload(storage):
+    with storage.begin() as uow:
+        report = uow.repository(Report).add(Report())
+        data = report.data
+        for key in "cba":
+            uow.repository(Report).get(report.id, for_update=True)
+            data[key] = 1
+            uow.commit()
+    assert storage.repository(Report).get(report.id).data == {"a": 1, "b": 1, "c": 1}
+
+
+def test_read_only_block_may_change_an_entry_in_place(storage):
+    storage.node_states.put("a", {"owner": "ada"})
+    with storage.begin(read_only=True) as uow:
+        uow.node_states.get("a").state["owner"] = "masked"
+    assert storage.node_states.get("a").state == {"owner": "ada"}
+
+
 def test_part_of_another_row_is_copied_when_it_is_written(storage, raw):
     storage.repository(Report).add_many([Report(id=1), Report(id=2, data={"limits": {"cpu": 1}})])
     with storage.begin() as uow:
