@@ -103,6 +103,7 @@ class Generator:
         self.held = set()
         self.has_rolled_back = False
         self.outside = {1, 2, 3}
+        self.passed = set()
         self.steps = self.choose_steps(self.chance.randint(4, 14), depth=0)
         self.fails = self.chance.random() < 0.1
         if not self.fails:
@@ -111,7 +112,13 @@ class Generator:
     def choose_steps(self, count, depth):
         steps = []
         while len(steps) < count:
-            steps += self.choose_step(depth)
+            steps += (chosen := self.choose_step(depth))
+            for kind, *arguments in chosen:
+                if kind == "outside":
+                    self.passed.add(arguments[0])
+                elif kind in ("increment", "assign", "put", "bulk") and arguments[0] in self.passed:
+                    # Unlike the object that a Session has added, the argument of `update` does not follow its row.
+                    self.outside.discard(arguments[0])
         return steps
 
     def choose_step(self, depth):  # noqa: PLR0912 - one branch for each kind of step

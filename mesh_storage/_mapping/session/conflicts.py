@@ -24,7 +24,7 @@ from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.related_objects import find_links, find_orphans, is_joined, list_cascade
 from mesh_storage._mapping.session import writing
 from mesh_storage._mapping.session.cascades import reload_cascades
-from mesh_storage._mapping.session.matching import find_stored
+from mesh_storage._mapping.session.matching import lock_stored
 from mesh_storage._mapping.session.outdated import OutdatedObjects
 from mesh_storage._mapping.write_values import preparer_of
 from mesh_storage.errors import ConflictError
@@ -112,6 +112,8 @@ def check_assigned_versions(session: Session, outdated: OutdatedObjects, entitie
             set_committed_value(entity, name, read)
         elif expected != read:
             assigned[state] = name, expected
+    if not assigned:
+        return
     for state, row in lock_rows(session, assigned).items():
         name, expected = assigned[state]
         if row is None or row[name] != expected:
@@ -129,7 +131,7 @@ def lock_rows(session: Session, states: Iterable[_State]) -> Rows:
     for class_, group in groups.items():
         model = model_of(class_)
         keys = [state.identity or () for state in group]
-        rows.update(zip(group, find_stored(session.connection(), model, model.keys, keys, lock=True), strict=True))
+        rows.update(zip(group, lock_stored(session.connection(), model, keys), strict=True))
     return rows
 
 

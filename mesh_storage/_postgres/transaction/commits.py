@@ -52,7 +52,8 @@ class Commits:
         """The WAL position of the last commit, if `position=True` was requested."""
 
     def advance(self, progress: CommitProgress) -> None:
-        self.progress = max(self.progress, progress)
+        if progress > self.progress:  # noqa: PLR1730 - `max` takes three times as long, in every call
+            self.progress = progress
 
     def expect_last(self) -> None:
         self.is_last = True

@@ -277,7 +277,8 @@ async def _finish(transaction: AsyncTransaction, *, is_in_time: bool) -> None:
         commits.advance(EMPTY)
         checkout.record_commit()
         transaction.notifications.forget_writes(has_session=transaction.session is not None)
-    channels = transaction.notifications.take_channels()
+    if channels := transaction.notifications.channels:  # This test saves a call.
+        transaction.notifications.take_channels()
     transaction.objects.settle()
     if transaction.session is not None:
         try:
