@@ -16,7 +16,7 @@ from sqlalchemy.orm.attributes import get_history, instance_state
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 from mesh_storage._adapters.sqlalchemy.object_state import Snapshot
-from mesh_storage._mapping.mutation_tracking import changed_since_read, fingerprint, get_documents
+from mesh_storage._mapping.mutation_tracking import changed_since_read, fingerprint_unchecked, get_documents
 from mesh_storage._mapping.snapshots import Scopes
 from mesh_storage.errors import InvalidInputError
 from mesh_storage.models.inspection import public_name
@@ -95,7 +95,7 @@ class DetachedObjects:
         if states is None:
             states = [*self._with_documents]
         for state in states:
-            self._earlier_changes[state] = {name: fingerprint(state.dict[name]) for name in changed_since_read(state)}
+            self._earlier_changes[state] = _fingerprint_changes(state)
 
     def note_edit(self, state: _State, column: str | None, value: Any) -> Snapshot | None:
         if not self._is_open:
@@ -131,7 +131,7 @@ class DetachedObjects:
 
     def _list_changed_in_place(self, state: _State) -> list[str]:
         earlier = self._earlier_changes.get(state, {})
-        return [name for name in changed_since_read(state) if fingerprint(state.dict[name]) != earlier.get(name)]
+        return [name for name, form in _fingerprint_changes(state).items() if form != earlier.get(name)]
 
     def _sweep(self) -> None:
         """Release the unchanged objects that the caller has dropped, so that a long loop needs no more memory."""
@@ -145,6 +145,10 @@ class DetachedObjects:
 
 def _list_assigned(state: _State) -> list[str]:
     return [name for name in originals_of(state) if get_history(state.obj(), name, _WITHOUT_LOADING).has_changes()]
+
+
+def _fingerprint_changes(state: _State) -> dict[str, bytes]:
+    return {name: fingerprint_unchecked(state.dict[name]) for name in changed_since_read(state)}
 
 
 def _discard(states: WeakSet[_State], reference: ref[_State]) -> None:

@@ -217,7 +217,7 @@ def _check_single_children(session: Session, changes: list[RelationshipChange]) 
 def _find_read_value(state: _State, name: str, outdated: OutdatedObjects) -> Any:
     if (document := mutation_tracking.get_documents(state).get(name)) is not None:
         value, stored = document
-        return value if mutation_tracking.fingerprint(value) == stored else _Fingerprint(stored)
+        return value if mutation_tracking.fingerprint_unchecked(value) == stored else _Fingerprint(stored)
     original = originals_of(state).get(name, state.dict.get(name, NO_VALUE))
     if original is NO_VALUE:
         original = outdated.flagged.get((state, name), NO_VALUE)

@@ -17,6 +17,7 @@ from mesh_storage._mapping.mutation_tracking import (
     binds_same,
     copy_value,
     fingerprint,
+    fingerprint_unchecked,
     get_documents,
     is_own,
     record_documents,
@@ -62,7 +63,7 @@ class SharedValues:
         """Record the owners of nested containers. A value that has changed since its read may have borrowed some."""
         unexplored, self._unexplored = self._unexplored, {}
         for value, form in unexplored.values():
-            if any(_list_parts(value)) and fingerprint(value) == form:
+            if any(_list_parts(value)) and fingerprint_unchecked(value) == form:
                 self._copy_borrowed_parts(value)
 
     def _copy_borrowed_parts(self, value: object) -> None:
