@@ -134,7 +134,7 @@ class DetachedObjects:
         return [name for name, form in _fingerprint_changes(state).items() if form != earlier.get(name)]
 
     def _sweep(self) -> None:
-        """Release the unchanged objects that the caller has dropped, so that a long loop needs no more memory."""
+        """Release the unchanged objects that the caller has dropped, so that a long loop uses constant memory."""
         changed = [entity for state, entity in self._with_documents.items() if self._list_changed_in_place(state)]
         states = [*self._with_documents]
         self._with_documents.clear()

@@ -171,7 +171,7 @@ class EntryEdits:
         return results
 
     def _sweep(self) -> None:
-        """Release the unchanged entries that the caller has dropped, so that a long loop needs no more memory."""
+        """Release the unchanged entries that the caller has dropped, so that a long loop uses constant memory."""
         released = [(_weaken(result), result.transaction) for result in self._take_all()]
         for kept, transaction in released:
             if isinstance(kept, _Result):

@@ -12,7 +12,7 @@ from mesh_storage._adapters.sqlalchemy import EAGER
 
 
 class LoadStep(NamedTuple):
-    """What a loader option says about one attribute."""
+    """The settings of a loader option for one attribute."""
 
     path: list[Any]
     """The attributes that lead to it, followed by itself. None stands for any relationship."""

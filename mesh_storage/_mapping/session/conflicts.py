@@ -153,7 +153,7 @@ def list_read_values(state: _State, outdated: OutdatedObjects) -> dict[str, Any]
 
 
 def _may_depend_on_read(state: _State, name: str) -> bool:
-    """Return False if the caller has assigned a value of its own that merely equals the one that was read."""
+    """Return False if the caller has assigned a separate value that merely equals the one that was read."""
     if state.attrs[name].history.has_changes():
         return True
     if any(name == part.key for composite in state.mapper.composites for part in composite.props):

@@ -1,4 +1,4 @@
-"""What a transaction and its repositories need from the Session that has joined it."""
+"""The methods that a transaction and its repositories need from the Session that has joined it."""
 
 from __future__ import annotations
 

@@ -128,7 +128,7 @@ class OutdatedObjects:
     def renew(self, states: set[_State], *, current: Collection[Loaded] = ()) -> None:
         """Read those of the objects again that are outdated, and likewise the children that they have loaded.
 
-        It does not go on from a parent. A loop that reads a child and commits would reload all siblings each time.
+        It does not continue from a parent. A loop that reads a child and commits would reload all siblings each time.
         `current` are the relationships that a query has just loaded.
         """
         if self.is_flushing:

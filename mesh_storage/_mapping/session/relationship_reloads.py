@@ -47,7 +47,7 @@ class UnloadedRelationships:
         ]
 
     def restore(self) -> None:
-        """Give back what the query has not loaded. A collection also comes back if it has the same members."""
+        """Restore the relationships that the query has not loaded, and a collection if it has the same members."""
         for (state, link), (entity, former) in self._former.items():
             if state.dict.setdefault(link.key, former) is not former and link.uselist:
                 _keep_or_retire(entity, link, former)

@@ -17,7 +17,7 @@ _REFUSALS = {
 
 
 class CommitProgress(IntEnum):
-    """What a unit of work has committed so far. It only ever advances."""
+    """The outcome of a unit of work's commits so far. It only ever advances."""
 
     NOTHING = auto()
     EMPTY = auto()

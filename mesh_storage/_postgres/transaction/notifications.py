@@ -1,4 +1,4 @@
-"""What the commit of a transaction announces to the readers that wait for its writes."""
+"""The notifications that the commit of a transaction sends to the readers that wait for its writes."""
 
 from collections.abc import Iterable
 from typing import Protocol

@@ -89,8 +89,9 @@ class AsyncDeliveryClaims(AsyncDeliverySettlement):
                 field="wait",
             )
         claimed = await self._claim_for(check_receivers("receiver", receiver), limit, lease, max_attempts, _EACH_CLAIM)
-        for claim in claimed if self._transaction.objects.is_callers else ():
-            self._transaction.objects.watch(claim.delivery.message)
+        if self._transaction.objects.is_callers:
+            for claim in claimed:
+                self._transaction.objects.watch(claim.delivery.message)
         return [claim.delivery for claim in claimed]
 
     def subscribe(

@@ -157,9 +157,10 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
     def fallback_reasons(self, call: str) -> Iterator[str]:
         """Yield this session's listeners and options that prevent a repository from bypassing the session."""
         connection = self._joined.connection
-        for name in find_own_events(self, SESSION_EVENTS) if self.is_exposed else ():
-            if call in SESSION_EVENTS[name]:
-                yield f"{name} session listener"
+        if self.is_exposed:
+            for name in find_own_events(self, SESSION_EVENTS):
+                if call in SESSION_EVENTS[name]:
+                    yield f"{name} session listener"
         if connection.is_shared and connection.sqlalchemy.get_execution_options().get("schema_translate_map"):
             yield "schema_translate_map"
         if getattr(self, "execution_options", None):
