@@ -7,7 +7,7 @@ from weakref import WeakSet, ref
 from sqlalchemy.orm import InstanceState
 
 from mesh_storage._adapters.sqlalchemy.object_state import Snapshot
-from mesh_storage._mapping.detached_objects import DetachedObjects
+from mesh_storage._mapping.detached_objects import ARGUMENT, DetachedObjects
 from mesh_storage._mapping.entry_edits import JSON_ATTRIBUTES, EntryEdits
 from mesh_storage._mapping.row_loader import Loader
 from mesh_storage._mapping.snapshots import Scopes
@@ -95,6 +95,20 @@ class CallerObjects:
         self.detached.watch(state, explanation, is_written=is_written)
         if issubclass(state.class_, RUNTIME_MODELS):  # They have their own listeners.
             setattr(state.obj(), READER, ref(self))
+
+    def watch_arguments(self, states: Iterable[_State]) -> None:
+        """Let the commit refuse the further edits of objects whose copies have joined the session."""
+        for state in states:
+            self.watch_detached(state, ARGUMENT, is_written=True)
+
+    def note_written(self, states: Iterable[_State], *, inserted: Iterable[_State]) -> None:
+        """Let a rollback restore constructed objects. Call this before they receive their keys and other values."""
+        scopes = self.scopes
+        inserted = {*inserted}
+        for state in states:
+            scopes.note_joining(state, is_inserted=state in inserted)
+            if self.detached is not None:
+                self.detached.forget(state)
 
     def note_construction(self, state: _State) -> None:
         if self._constructed is None:

@@ -316,7 +316,7 @@ class _Counter:
             raise ValueError
 
 
-def _is_small_builtin(value: object) -> bool:
+def is_small_builtin(value: object) -> bool:
     """Return whether a value consists of built-in types and takes at most 8 MiB when serialized.
 
     This check runs in C, and lets ordinary values skip the much slower `_check_expanded_size`.
@@ -340,7 +340,7 @@ def check_nested_size(values: list[Any], field: str) -> bool:
         InvalidInputError: A value is larger than `MAX_VALUE_BYTES` or nested deeper than `MAX_DEPTH`, or the values
             together are larger than `MAX_STATEMENT_BYTES`.
     """
-    if _is_small_builtin(values):
+    if is_small_builtin(values):
         return True
     _check_expanded_size(values, field)
     return False

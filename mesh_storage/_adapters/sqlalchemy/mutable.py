@@ -6,10 +6,13 @@ from typing import Any
 
 from sqlalchemy.orm import InstanceState
 
+MUTABLE_MODULE = "sqlalchemy.ext.mutable"
+"""Look for this module in `sys.modules`, because importing it would add a listener to all mappers."""
+
 
 def get_owners(value: Any) -> MutableMapping[InstanceState[Any], str]:
     """Return the live mapping from the objects to which a value reports its changes to their attribute names."""
-    mutable = sys.modules.get("sqlalchemy.ext.mutable")  # Importing it would add a listener to all mappers.
+    mutable = sys.modules.get(MUTABLE_MODULE)
     if mutable is None or not issubclass(value.__class__, mutable.Mutable):
         return {}
     owners: MutableMapping[InstanceState[Any], str] = value._parents

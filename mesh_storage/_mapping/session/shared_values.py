@@ -4,7 +4,8 @@ After `add(Event(before=document.data))`, both objects have the same dict. Becau
 next edit of `document.data` would rewrite the event too.
 """
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Any, cast
 
 from sqlalchemy import TypeDecorator
@@ -31,27 +32,23 @@ class SharedValues:
     def __init__(self) -> None:
         self._roots: dict[int, tuple[object, object]] = {}
         """Maps the `id()` of a container to the container, which keeps that id in use, and to its value."""
-        self._unexplored: dict[int, tuple[object, bytes]] = {}
-        """The values whose nested containers are not yet in `_roots`, with their fingerprints. Few blocks need them."""
+        self.unexplored: set[InstanceState[Any]] = set()
+        """The objects whose values are not yet in `_roots`. Few blocks need them there."""
 
-    def add(self, value: object, form: bytes) -> None:
-        self._roots[id(value)] = value, value
-        self._unexplored[id(value)] = value, form
-
-    def keep_only(self, states: Iterable[InstanceState[Any]]) -> None:
+    def keep_only(self, states: AbstractSet[InstanceState[Any]]) -> None:
         """Forget the values that have been replaced, or whose objects have been freed."""
-        current = {id(value) for state in states for value, _ in get_documents(state).values()}
-        self._roots = {key: pair for key, pair in self._roots.items() if id(pair[1]) in current}
-        self._unexplored = {key: pair for key, pair in self._unexplored.items() if key in current}
+        self.unexplored.intersection_update(states)
+        if self._roots:
+            current = {id(value) for state in states for value, _ in get_documents(state).values()}
+            self._roots = {key: pair for key, pair in self._roots.items() if id(pair[1]) in current}
 
     def untie(self, state: InstanceState[Any], name: str) -> None:
         """Copy a value that was assigned. One that was changed in place stays, because the caller may still edit it."""
         value = state.dict[name]
         owners = get_owners(value)
         if is_own(state, name):
-            if fingerprint(value) != get_documents(state)[name][1]:
-                if any(_list_parts(value)):
-                    self._explore_unchanged()
+            if fingerprint(value) != get_documents(state)[name][1] and any(_list_parts(value)):
+                self._explore_unchanged()
                 self._copy_borrowed_parts(value)
         elif [*owners] == [state]:  # SQLAlchemy has made this wrapper for the object, but shares the nested values.
             for key, part in _list_parts(value):
@@ -61,8 +58,10 @@ class SharedValues:
 
     def _explore_unchanged(self) -> None:
         """Record the owners of nested containers. A value that has changed since its read may have borrowed some."""
-        unexplored, self._unexplored = self._unexplored, {}
-        for value, form in unexplored.values():
+        documents = [document for state in self.unexplored for document in get_documents(state).values()]
+        self.unexplored.clear()
+        self._roots.update((id(value), (value, value)) for value, _ in documents)
+        for value, form in documents:
             if any(_list_parts(value)) and fingerprint_unchecked(value) == form:
                 self._copy_borrowed_parts(value)
 
@@ -87,6 +86,15 @@ def copy_shared_documents(state: InstanceState[Any], shared: Container[int]) -> 
             _replace_with_copy(state, name)
             if was_own:
                 record_documents(state, [name])
+
+
+def record_copies(state: InstanceState[Any], names: Sequence[str]) -> None:
+    """Give a new object its own copies of the values that have just been written, and record them as stored."""
+    values = state.dict
+    for name in names:
+        if values[name] is not None:
+            _replace_with_copy(state, name)
+    record_documents(state, names)
 
 
 def _replace_with_copy(state: InstanceState[Any], name: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
@@ -66,6 +66,15 @@ class StoredValues:
             values = {**state.dict, **originals_of(state), **_list_former_documents(state)}
             stored = {name: values[name] for name in values.keys() & state.mapper.column_attrs.keys()}
             self._before_write[state] = stored | self._before_write.get(state, {})
+
+    def note_former(self, rows: Mapping[_State, dict[str, Any]]) -> None:
+        """Remember the rows of objects that have joined the session after a write."""
+        self.is_used = self._has_flushed = True
+        self._before_write.update(rows)
+
+    def note_deleted(self, state: _State) -> None:
+        self.is_used = self._has_flushed = True
+        self.added_or_deleted.add(state)
 
     def is_written(self, entity: Any) -> bool:
         return instance_state(entity) in self._before_write

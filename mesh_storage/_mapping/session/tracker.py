@@ -8,19 +8,25 @@ from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import date, datetime
 from decimal import Decimal
-from functools import cache, cached_property
+from functools import cache
+from itertools import compress, filterfalse, repeat
+from operator import attrgetter, call, is_not
 from typing import Any
 from uuid import UUID
-from weakref import WeakSet
 
-from sqlalchemy import Column, ColumnClause, TextClause, event
+from sqlalchemy import Column, event
 from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state
-from sqlalchemy.sql import visitors
 
-from mesh_storage._adapters.sqlalchemy import expunge_alone, options_of, originals_of, populates_existing
+from mesh_storage._adapters.sqlalchemy import expunge_alone, get_cache_key, options_of, originals_of, populates_existing
+from mesh_storage._adapters.sqlalchemy.flush import get_modified
+from mesh_storage._adapters.sqlalchemy.mutable import MUTABLE_MODULE
 from mesh_storage._mapping.column_codecs import stored_type
+from mesh_storage._mapping.criteria_cache import cached
+from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, record_documents
+from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns
+from mesh_storage._mapping.session.document_scan import DocumentScan
 from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
 from mesh_storage._mapping.session.shared_values import SharedValues
 from mesh_storage._postgres import jsonb
@@ -40,6 +46,7 @@ Objects in a reference cycle, such as a parent and its children, would otherwise
 """
 _SCALARS = {str, int, float, bool, bytes, type(None), Decimal, UUID, date, datetime}
 _State = InstanceState[Any]
+_get_reference = attrgetter("obj")
 
 
 class SessionTracker:
@@ -49,88 +56,144 @@ class SessionTracker:
         self._session = session
         self.has_documents = False
         """Whether any object with a value that can be changed in place has been noted."""
-        self._mappers: set[Mapper[Any]] = set()
+        self.mappers: set[Mapper[Any]] = set()
+        """The models of the objects that the session has, or has had."""
+        self._names: dict[type, tuple[str, ...]] = {}
+        """The attributes of each of those models that can be changed in place."""
         self.plain_mappers: set[Mapper[Any]] = set()
         """Those of the mappers whose objects have no values to track."""
-        self._kept: list[object] = []
-        """Strong references to the tracked objects.
+        self._kept: dict[_State, object] = {}
+        """The objects that have such a value.
 
         SQLAlchemy holds only a weak reference to an object that it considers unchanged, even if its JSON was changed in
         place.
         """
-        self._sweep_threshold = _MIN_SWEEP_THRESHOLD
+        self._reporting: set[_State] = set()
+        """Those of the objects whose values all report their changes to SQLAlchemy."""
+        self._notes_until_sweep = _MIN_SWEEP_THRESHOLD
+        self._scan = DocumentScan()
         self._sharing = SharedValues()
         self._compares_all = True
         self._next_query: ORMExecuteState | None = None
         self._volatile_columns: set[str] = set()
         """The names of the columns that may change when an in-place JSON change is flushed."""
-
-    @cached_property
-    def _tracked(self) -> WeakSet[InstanceState[Any]]:
-        """The states of the objects that have such a value. The objects themselves may be unhashable."""
-        return WeakSet()
-
-    @cached_property
-    def _silent(self) -> WeakSet[InstanceState[Any]]:
-        """Those of the objects that have a value which does not report its changes to SQLAlchemy."""
-        return WeakSet()
+        self._has_inexact_keys = False
+        """Whether a query may build a second object for the row of a tracked one, because its key has another form."""
 
     def note(self, entity: object, reloaded: Collection[str] | None = None) -> None:
         """Record an object's current JSON values, or only the `reloaded` ones, which must match the stored values."""
         state = instance_state(entity)
-        self._mappers.add(state.mapper)
-        names = _follow_mutable_attributes(state.mapper)
+        if (names := self._names.get(state.class_)) is None:
+            names = self._add_model(state.mapper)
         if not names:
-            self.plain_mappers.add(state.mapper)
             return
         documents = record_documents(state, names if reloaded is None else filter(reloaded.__contains__, names))
-        if documents:
-            self._tracked.add(state)
-            self.has_documents = True
-            self._volatile_columns |= _volatile_columns(state.mapper)
-            for value, form in documents.values():
-                self._sharing.add(value, form)
-                if not _reports_changes(value):
-                    self._silent.add(state)
-            self._kept.append(entity)
-            if len(self._kept) > self._sweep_threshold:
-                self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
+        if not documents:
+            return
+        if self._reporting or MUTABLE_MODULE in sys.modules:
+            is_reporting = all(_reports_changes(value) for value, _ in documents.values())
+            (self._reporting.add if is_reporting else self._reporting.discard)(state)
+        self.has_documents = True
+        self._kept[state] = entity
+        self._sharing.unexplored.add(state)
+        self._notes_until_sweep -= 1
+        if self._notes_until_sweep < 0:
+            self.sweep(collects=len(self._kept) > _COLLECTION_THRESHOLD)
+
+    def note_built(self, mapper: Mapper[Any], states: Collection[_State]) -> None:
+        """Like `note`, for many objects whose values a precompiled statement has recorded."""
+        if mapper.class_ not in self._names:
+            self._add_model(mapper)
+        if mapper in self.plain_mappers:
+            return
+        tracked = [*filter(get_documents, states)]
+        self.has_documents |= bool(tracked)
+        self._kept.update(zip(tracked, _get_objects(tracked), strict=True))
+        self._sharing.unexplored.update(tracked)
+        self._notes_until_sweep -= len(tracked)
+        if self._notes_until_sweep < 0:
+            self._sweep_older(len(tracked))
+
+    def _sweep_older(self, added: int) -> None:
+        if len(self._kept) > added:
+            self.sweep(collects=len(self._kept) - added > _COLLECTION_THRESHOLD)
+        else:  # The caller is about to receive all of these objects, so none could be released.
+            self._notes_until_sweep = added
+
+    def note_key(self, state: _State) -> None:
+        """Record the key that the caller has given an object, which the server may return in another form."""
+        model = model_of(state.class_)
+        if model.documents and not model.has_plain_key and model.may_differ_from_stored(state.key):
+            self._has_inexact_keys = True
+
+    def _add_model(self, mapper: Mapper[Any]) -> tuple[str, ...]:
+        self.mappers.add(mapper)
+        names = self._names[mapper.class_] = _follow_mutable_attributes(mapper)
+        if names:
+            self._volatile_columns |= _volatile_columns(mapper)
+        else:
+            self.plain_mappers.add(mapper)
+        return names
 
     def note_attached(self, entity: object) -> None:
         """Record an object from outside. The values that it has changed keep the fingerprints of their last read."""
         state = instance_state(entity)
+        self.note_key(state)
         self.note(entity, state.dict.keys() - originals_of(state).keys())
 
     def note_written(self, entity: object) -> None:
         """Record an object that a flush has written, and untie its values from those that the caller may reuse."""
         state = instance_state(entity)
+        copy_assigned_labels(entity)
+        if state.mapper in self.plain_mappers:
+            return
         for name in _follow_mutable_attributes(state.mapper):
             if state.dict.get(name) is not None:
                 self._sharing.untie(state, name)
-        copy_assigned_labels(entity)
+        self.note_key(state)
         self.note(entity)
 
     def sweep(self, *, collects: bool = False) -> list[tuple[object, str]]:
         """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
         if not self.has_documents:
             return []
-        changed = list(self.changed_in_place(self._kept))
+        changed = self._scan_objects(self._kept)
+        states = [*self._kept]
         self._kept.clear()
         if collects:
             gc.collect()
-        self._kept += _list_objects(self._tracked)
-        self._sharing.keep_only(map(instance_state, self._kept))
-        self._sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(self._kept))
+        entities = _get_objects(states)
+        self._kept.update(compress(zip(states, entities, strict=True), map(is_not, entities, repeat(None))))
+        self._reporting.intersection_update(self._kept.keys())
+        if self._notes_until_sweep < 0 or len(self._kept) < len(states):
+            self._sharing.keep_only(self._kept.keys())
+            self._notes_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
         return changed
 
-    def changed_in_place(self, entities: Iterable[object] | None = None) -> Iterator[tuple[object, str]]:
-        """Yield (object, attribute name) for each JSON value mutated in place. By default, check silent ones."""
+    def find_silent_changes(self) -> list[tuple[object, str]]:
+        """Return the in-place changes that no value has reported to SQLAlchemy."""
+        if len(self._reporting) == len(self._kept):
+            return []
+        return self._scan_objects(
+            [*filterfalse(self._reporting.__contains__, self._kept)] if self._reporting else self._kept
+        )
+
+    def _scan_objects(self, states: Collection[_State]) -> list[tuple[object, str]]:
+        suspects = {*self._scan.list_suspects(states)}
+        # The scan sees only the values that were read, and an edited object may have been assigned another.
+        for state in get_modified(self._session):
+            if not originals_of(state).keys().isdisjoint(get_documents(state)):
+                suspects.add(state)
+        return [*self.changed_in_place(_get_objects(suspects))]
+
+    def changed_in_place(self, entities: Iterable[object]) -> Iterator[tuple[object, str]]:
+        """Yield (object, attribute name) for each JSON value of these objects that was changed in place."""
         if not self.has_documents:
             return
-        for entity in _list_objects(self._silent) if entities is None else entities:
+        for entity in entities:
             values = vars(entity)
             state = instance_state(entity)
-            if state not in self._tracked:
+            if state not in self._kept:
                 continue
             for name, (value, stored) in get_documents(state).items():
                 # Also check attributes that have been reassigned. If a value is modified in place and an equal value is
@@ -142,8 +205,23 @@ class SessionTracker:
 
     def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
         """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
-        is_needed = self.has_documents and self._silent
-        return [*self.changed_in_place(self.concerned(statement, parameters))] if is_needed else []
+        if len(self._reporting) == len(self._kept):
+            return []
+        if (identities := _identities(parameters)) is not None:
+            return [*self.changed_in_place(self._with_identities(statement, identities))]
+        if not self._may_depend_on_documents(statement):
+            return []
+        classes = self._identity_classes(statement)
+        changes = self.find_silent_changes()
+        return [(entity, name) for entity, name in changes if _is_concerned(entity, classes, statement, parameters)]
+
+    def _may_depend_on_documents(self, statement: Statement) -> bool:
+        mappers = [mapper for mapper in self._list_mappers(statement) if mapper not in self.plain_mappers]
+        if not mappers:
+            return False
+        # A query for another class of the same table builds a second object, which must show the changes too.
+        builds_others = self._has_inexact_keys or any(mapper is not statement.loaded_mapper for mapper in mappers)
+        return builds_others or statement.compared is None or not statement.compared.isdisjoint(self._volatile_columns)
 
     def expect_query(self, query: ORMExecuteState) -> None:
         """Record the ORM statement that is about to be executed, and will trigger the next autoflush."""
@@ -168,16 +246,17 @@ class SessionTracker:
 
     def flag_ahead_of_flush(self) -> None:
         """Flag the in-place changes. A flush marks the values of dirty objects as saved, so those always count."""
-        flag_all(self.changed_in_place(self._session.dirty))
-        if self._compares_all:
-            flag_all(self.changed_in_place())
+        if self._compares_all and len(self._reporting) < len(self._kept):
+            flag_all(self.find_silent_changes())
+        elif edited := get_modified(self._session):
+            flag_all(self._scan_objects([*filter(self._kept.__contains__, edited)]))
 
     def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
         """Return the in-place JSON changes that a session query may depend on.
 
         Checking all objects before every query would make a loop of single-row reads take quadratic time.
         """
-        return [*self.changed_in_place()] if self._silent and _may_read(query, self._volatile_columns) else []
+        return self.find_silent_changes() if _may_read(query, self._volatile_columns) else []
 
     def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
         """Return the session's objects whose rows a repository statement may have written.
@@ -197,13 +276,13 @@ class SessionTracker:
             return self._with_identities(statement, identities)
         classes = self._identity_classes(statement)
         may_write = statement.may_write
-        stored = self._session.identity_map.keys()
+        stored = self._session.identity_map.keys() if classes else ()
         keys = (key for model, key, _ in stored if model in classes and (not may_write or may_write(parameters, key)))
         return self._with_identities(statement, list(keys))
 
     def has_loaded(self, mapper: Mapper[Any]) -> bool:
         """Return whether the session may have an object of this model, or of its base classes or subclasses."""
-        return any(map(mapper.common_parent, self._mappers))
+        return any(map(mapper.common_parent, self.mappers))
 
     def _with_identities(self, statement: Statement, identities: Sequence[Identity]) -> list[Any]:
         classes = self._identity_classes(statement) if identities else ()
@@ -213,8 +292,10 @@ class SessionTracker:
 
     def _identity_classes(self, statement: Statement) -> set[type]:
         """Return the classes under which the session's identity map stores objects from a statement's tables."""
-        mappers = (known for known in self._mappers if any(table.name in statement.tables for table in known.tables))
-        return {model for model, _, _ in (mapper.identity_key_from_primary_key(()) for mapper in mappers)}
+        return {mapper.identity_key_from_primary_key(())[0] for mapper in self._list_mappers(statement)}
+
+    def _list_mappers(self, statement: Statement) -> list[Mapper[Any]]:
+        return [mapper for mapper in self.mappers if not statement.tables.isdisjoint(_list_table_names(mapper))]
 
     def read_again(self, entities: Collection[Any]) -> None:
         """Reload the objects' columns, and expunge objects whose rows have been deleted."""
@@ -228,13 +309,26 @@ def _has_other_types(assigned: Any, stored: Any) -> bool:
     return is_equal and not jsonb.same(assigned, stored)
 
 
-def _list_objects(states: Iterable[InstanceState[Any]]) -> list[object]:
-    return [entity for state in list(states) if (entity := state.obj()) is not None]
+def _get_objects(states: Iterable[_State]) -> list[Any]:
+    """Return the object of each state, or None if it has been freed."""
+    return [*map(call, map(_get_reference, states))]
+
+
+def _is_concerned(entity: object, classes: set[type], statement: Statement, parameters: Parameters) -> bool:
+    key = instance_state(entity).key
+    return (
+        key is not None and key[0] in classes and (not statement.may_write or statement.may_write(parameters, key[1]))
+    )
+
+
+@cache
+def _list_table_names(mapper: Mapper[Any]) -> frozenset[str]:
+    return frozenset(table.name for table in mapper.tables)
 
 
 def _reports_changes(value: Any) -> bool:
     """Return whether a value is a `MutableDict` or a `MutableList` without nested containers."""
-    mutable = sys.modules.get("sqlalchemy.ext.mutable")  # Importing it would add a listener to all mappers.
+    mutable = sys.modules.get(MUTABLE_MODULE)
     if mutable is None or not isinstance(value, (mutable.MutableDict, mutable.MutableList)):
         return False
     return _SCALARS.issuperset(map(type, value.values() if hasattr(value, "values") else value))
@@ -284,14 +378,16 @@ def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
         return True
     if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
         return True
-    computed = (column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column))
-    return any(_mentions(element, columns) for part in (statement, *computed) for element in visitors.iterate(part))
 
+    def analyze() -> tuple[ReadColumns]:
+        computed = (
+            column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column)
+        )
+        return (list_read_columns([statement, *computed]),)
 
-def _mentions(element: object, columns: Collection[str]) -> bool:
-    if isinstance(element, ColumnClause):
-        return element.name not in ("*", "1") if element.is_literal else element.name in columns
-    return isinstance(element, TextClause)
+    form = get_cache_key(statement)
+    (read,) = analyze() if form is None else cached(("read columns", form.key), analyze)
+    return read is None or not read.isdisjoint(columns)
 
 
 def _identities(parameters: Parameters) -> Sequence[Identity] | None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from contextlib import suppress
 
 import psycopg
 from psycopg import capabilities, generators
-from psycopg.abc import AdaptContext, Buffer, PQGen
+from psycopg.abc import AdaptContext, PQGen
 from psycopg.adapt import Transformer
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
@@ -42,6 +41,8 @@ _MARGIN_S = 0.001
 """An execution counts as slow if its duration exceeds `3 * fastest + 1 ms`, where `fastest` is the best time so far."""
 MAX_PREPARED = 500
 """Maximum number of prepared statements per connection, regardless of how many distinct criteria callers use."""
+MAX_VARIANTS = 16
+"""The maximum number of those for one statement. Each combination of NULLs and integer sizes has other types."""
 _ERROR = ExecStatus.FATAL_ERROR.value
 _END = ExecStatus.PIPELINE_SYNC.value
 
@@ -73,11 +74,12 @@ class Prepared:
         self.has_loaders = False
         self._context = context
 
-    def count_forced_run(self, name: bytes) -> None:
-        """Count a repeated execution with the planner settings. Each set of parameter types has its own plan."""
-        # The first execution had no name yet, so the count starts at one.
-        self._forced_runs[name] = self._forced_runs.get(name, 1) + 1
-        if self._forced_runs[name] == _UNTIL_CACHED:
+    def count_forced_runs(self, name: bytes, count: int) -> None:
+        """Count executions with the planner settings. Each set of parameter types has its own plan."""
+        if not name or self.wrapping is None or not self.wrapping.is_temporary:
+            return
+        self._forced_runs[name] = self._forced_runs.get(name, 0) + count
+        if self._forced_runs[name] >= _UNTIL_CACHED:
             self.planned.add(name)
 
     def forget_plans(self) -> None:
@@ -112,10 +114,6 @@ class Prepared:
                 transformer.set_pgresult(None, set_loaders=False)
             else:
                 result.clear()
-
-
-BoundStatement = tuple[Prepared, bytes, Sequence[Buffer | None]]
-"""A prepared statement, its name on the server and its encoded parameters."""
 
 
 def pipeline_result(pgconn: PGconn, earlier: list[PGresult] | None = None) -> PQGen[tuple[PGresult, float]]:

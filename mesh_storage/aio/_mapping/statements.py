@@ -58,7 +58,7 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
         raise await transaction.note_failure(cause, footprint) from cause
     except Exception as error:
         has_written = transaction.connection.session_writes != writes_before
-        translated = _translate(transaction, footprint, error, has_written=has_written)
+        translated = translate_error(transaction, footprint, error, has_written=has_written)
         if translated is error:
             raise
         raise translated from error
@@ -67,7 +67,7 @@ async def _call_translated[T](transaction: AsyncTransaction, footprint: Statemen
         raise
 
 
-def _translate(
+def translate_error(
     transaction: AsyncTransaction, footprint: Statement, error: Exception, *, has_written: bool
 ) -> Exception:
     """Translate an error that did not come from the server. An exception raised by a listener is returned unchanged."""

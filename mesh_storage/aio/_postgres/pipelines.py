@@ -1,7 +1,12 @@
-"""Send several writes of a transaction that has no session in one round trip."""
+"""Send several writes of a transaction in one round trip. No function here flushes or refreshes its session."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+import psycopg
+
+from mesh_storage._postgres.batches import Batch, split_round_trips
 from mesh_storage._postgres.statement import Parameters, Plan, Row, Statement, Step
 from mesh_storage._postgres.transaction.states import WITH_EVENTS
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
@@ -20,13 +25,40 @@ async def fetch_each(
 
 async def fetch_together(transaction: AsyncTransaction, steps: list[Step]) -> list[list[Row]]:
     """Execute distinct writes atomically, usually in one round trip. The transaction must have no session."""
-    # Only the connections to Citus workers get here, and they have the planner settings from the start.
-    bound = None if transaction.checkout.begin_mode >= WITH_EVENTS else transaction.connection.bind_prepared(steps)
-    if bound is None:
+    connection = transaction.connection
+    if transaction.checkout.begin_mode >= WITH_EVENTS or connection.has_statement_listeners():
         transaction.require_transaction()
         return [await transaction.fetch_all(*step) for step in steps]
+    batches = [Batch(statement, [statement.numbered.values(parameters)]) for statement, parameters in steps]
+
+    async def send(before: tuple[bytes, ...]) -> list[list[Row]]:
+        await connection.run_batches([(batch, batch.parameter_sets) for batch in batches], before)
+        return [batch.results[0] for batch in batches]
+
     if transaction.checkout.needs_begin:
-        return await transaction.perform(
-            transaction.connection.run_together, bound, await transaction.perform(transaction.begin_commands)
-        )
-    return await transaction.autocommit(transaction.connection.run_together, bound, transaction.autocommit_prefix)
+        return await transaction.perform(send, await transaction.perform(transaction.begin_commands))
+    return await transaction.autocommit(send, transaction.autocommit_prefix)
+
+
+async def send_batches(transaction: AsyncTransaction, batches: Sequence[Batch]) -> Exception | None:
+    """Execute batches inside the transaction, and return the error that has stopped them, if any.
+
+    The caller decides whether that error fails the transaction, because a Session's savepoint may absorb it.
+    """
+    transaction.require_transaction()
+    for batch in batches:
+        transaction.notifications.add_write(batch.statement)
+    return await transaction.perform(_send_batches, transaction, batches)
+
+
+async def _send_batches(transaction: AsyncTransaction, batches: Sequence[Batch]) -> Exception | None:
+    connection = transaction.connection
+    try:
+        for parts in split_round_trips(batches):
+            await connection.run_batches(parts, await transaction.begin_commands())
+    except psycopg.Error as error:
+        return error
+    finally:
+        if any(batch.row_count and batch.statement.changes_rows for batch in batches):
+            connection.note_session_write()
+    return None

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
+from functools import partial
 from itertools import chain
 from typing import Any
 
+import psycopg
 from sqlalchemy import event
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
+from mesh_storage._adapters.sqlalchemy.flush import abort_flush
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
 from mesh_storage._mapping.session.outdated import OutdatedObjects
@@ -20,8 +24,12 @@ from mesh_storage._mapping.session.stale_versions import get_version
 from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.write_values import forget_omitted, mark_replacements, preparer_of
+from mesh_storage._mapping.writes.flush_plan import plan_flush
+from mesh_storage._mapping.writes.rows import Write, check_results, wrap_conversion_error
 from mesh_storage._postgres.statement import Parameters, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
+from mesh_storage.aio._postgres.fast_path import may_write_rows
+from mesh_storage.aio._postgres.pipelines import send_batches
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.errors import ConflictError, InvalidInputError, MeshStorageError, StaleVersionError
 
@@ -56,6 +64,10 @@ class AsyncFlusher:
     def has_pending_changes(self) -> bool:
         """Return whether a flush may have something to write, apart from in-place JSON changes."""
         return not is_clean(self._session)
+
+    def is_busy(self) -> bool:
+        """Return whether a write has to go through the session, because of its other changes or a failed flush."""
+        return not is_clean(self._session) or not self._session.is_active
 
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
@@ -123,6 +135,47 @@ class AsyncFlusher:
                 self._transaction.connection.is_flushing = was_flushing
             session.autoflush = autoflush
 
+    def flush_plain_rows(self) -> bool:
+        """Write the checked changes with precompiled statements, or return False if they need SQLAlchemy's flush."""
+        session = self._session
+        transaction = self._transaction
+        if not session.is_active or transaction.has_failed() or transaction.options.read_only:
+            return False
+        if (plan := plan_flush(session, partial(may_write_rows, transaction))) is None:
+            return False
+        try:
+            stages = plan.bind_stages()
+            while writes := _bind_next(stages):
+                call_back(self._send(writes))
+            plan.finish()
+        except BaseException:
+            abort_flush(session)
+            raise
+        return True
+
+    async def _send(self, writes: list[Write]) -> None:
+        """Execute writes, and raise the errors of SQLAlchemy, which an application's `except` clauses expect."""
+        transaction = self._transaction
+        try:
+            error = await send_batches(transaction, writes)
+        except BaseException as interrupt:
+            if not isinstance(interrupt, Exception) and not transaction.is_waiting:
+                await transaction.connection.discard()  # Like SQLAlchemy, do not wait for a ROLLBACK.
+            raise
+        connection = transaction.connection
+        if connection.closed:
+            await connection.discard()
+        else:
+            check_results(writes)
+        if isinstance(error, psycopg.Error):
+            sql = next((write.statement.sql.decode() for write in writes if not write.is_complete), None)
+            options: dict[str, Any] = {"hide_parameters": True, "connection_invalidated": connection.closed}
+            raise DBAPIError.instance(sql, {}, error, psycopg.Error, **options) from error
+        if error is not None:
+            raise error
+        for write in writes:
+            write.fill()
+
     def _record_changes(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
         options = self._transaction.options
         if options.read_only:
@@ -169,6 +222,15 @@ class AsyncFlusher:
                     field = f"{type(entity).__name__}.{name}"
                     message = f"a before_update listener has changed {field} in place; call flag_modified there"
                     raise InvalidInputError(message, field=field)
+
+
+def _bind_next(stages: Iterator[list[Write]]) -> list[Write] | None:
+    try:
+        return next(stages, None)
+    except InvalidInputError:
+        raise
+    except Exception as error:
+        raise wrap_conversion_error(error) from error
 
 
 def fail_if_inactive(session: Session, transaction: AsyncTransaction) -> bool:

@@ -168,7 +168,10 @@ class AsyncSessionLifecycle:
             self._stored.save([*self._session.identity_map.values()])
         if self._following_rollback or transaction.is_waiting:
             return
-        if transaction.is_idle() and not transaction.connection.sqlalchemy.in_transaction():
+        connection = transaction.connection
+        # If only precompiled statements have written, SQLAlchemy does not know the connection, and has sent nothing.
+        has_kept_writes = savepoint is None and connection.pending_writes > 0 and transaction.failure is None
+        if has_kept_writes or (transaction.is_idle() and not connection.sqlalchemy.in_transaction()):
             message = "a session.begin() block raised, and the whole unit of work was rolled back; use savepoint()"
             transaction.fail(MeshStorageError(message))
 

@@ -86,7 +86,8 @@ class AsyncNestedTransactions:
 
     def enter_savepoint(self) -> None:
         """Begin a nested session transaction for a new savepoint, so that a rollback can restore object state."""
-        self._followed[self._transaction.savepoints.depth] = self._inherited.begin(nested=True).__enter__()
+        with self._tracker.flushing_only(()):  # `savepoint` has just flushed the in-place changes.
+            self._followed[self._transaction.savepoints.depth] = self._inherited.begin(nested=True).__enter__()
         self._outdated.enter_savepoint()
 
     def release_savepoint(self) -> None:
@@ -95,7 +96,7 @@ class AsyncNestedTransactions:
         if nested is None or not nested.is_active:
             self._session.flush()
         else:
-            with self._tracker.flushing_only(self._tracker.changed_in_place()):
+            with self._tracker.flushing_only(self._tracker.find_silent_changes()):
                 nested.commit()
         self.leave_savepoint(None)
         self._stop_recording_reads()

@@ -11,6 +11,7 @@ from sqlalchemy.orm import NO_VALUE, InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import attach_loaded, autobegin, expunge_alone, originals_of
+from mesh_storage._adapters.sqlalchemy.flush import mark_flushed
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equal_documents
 from mesh_storage._mapping.session import bulk
@@ -63,11 +64,13 @@ class AsyncSessionRows:
                     joined[number] = known
                     new.pop(key, None)
         attach_loaded(self._session, new)
-        for state in new.values():
-            self.note_loaded(state)
-            is_plain = model.mapper in self._tracker.plain_mappers and not model.counts_versions
-            if is_plain and self._outdated.read_in_savepoint is None:
-                break  # There is nothing to note about the others.
+        self._tracker.note_built(model.mapper, new.values())
+        for collected in (self._loaded, self._outdated.read_in_savepoint):
+            if collected is not None:
+                collected.update(new.values())
+        if model.counts_versions:
+            for state in new.values():
+                self.confirm_version(state)
         return joined
 
     def get_known(self, entity: Any) -> Any:
@@ -95,6 +98,20 @@ class AsyncSessionRows:
                 if (former := self.get_known(entity)) is not None:
                     expunge_alone(self._session, former)
         self.join_loaded(model, entities)
+
+    def note_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
+        """Record the values that the rows of these objects had before a `put`. A rollback gives them back."""
+        self._stored.note_former(former)
+        self._outdated.columns.update(former)  # A trigger may have stored other values than the objects show.
+
+    def note_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
+        """Let an object show the row that a repository has deleted, as it was read just before."""
+        state = instance_state(entity)
+        if rows and (model.documents or rows[0] != tuple(map(state.dict.get, model.columns))):
+            (current,) = model.build(rows)
+            self._copy_row(current, entity, is_refresh=True)
+        self._stored.note_deleted(state)
+        mark_flushed(self._session, new=(), edited=[], deleted=[state])
 
     @contextmanager
     def collecting_loaded(self) -> Generator[set[_State]]:

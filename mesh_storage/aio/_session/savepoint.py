@@ -31,7 +31,8 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     session = session_of(transaction) if outer else transaction.session
     if session is not None:
         await transaction.in_session(session.flush)
-        await transaction.in_session(session.connection)
+        if outer or events_of(session).after_begin:  # Those listeners must run outside the savepoint.
+            await transaction.in_session(session.connection)
     name = b"mesh_storage_%d" % outer
     await transaction.perform(_create, transaction, name)
     connection = transaction.connection

@@ -218,6 +218,9 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
     def _wrap_autoflush(self) -> AbstractContextManager[None]:
         return self.json_tracker.wrap_autoflush()
 
+    def _flush_plain_rows(self) -> bool:
+        return self.flusher.flush_plain_rows()
+
     def flush(self, objects: Sequence[Any] | None = None) -> None:
         """Flush the session.
 

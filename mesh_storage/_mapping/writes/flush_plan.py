@@ -1,0 +1,266 @@
+"""Plan a flush that has only plain rows to write, in the order in which SQLAlchemy would write them.
+
+Such a flush inserts objects, changes columns, and deletes objects that no relationship has to follow. The only changes
+of relationships that it makes are those that give a new object its parent.
+"""
+
+from collections.abc import Callable, Collection, Iterator
+from functools import lru_cache
+from graphlib import CycleError, TopologicalSorter
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from sqlalchemy.orm import MANYTOONE, ONETOMANY, InstanceState, Mapper, RelationshipProperty, Session
+from sqlalchemy.orm.attributes import set_attribute
+
+from mesh_storage._adapters.sqlalchemy import originals_of
+from mesh_storage._adapters.sqlalchemy.flush import get_deleted, get_flush_order, get_modified, get_new, mark_flushed
+from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, is_query
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
+from mesh_storage._mapping.writes.rows import Change, DeleteWrite, UpdateWrite, Write, bind_inserts, bind_updates
+
+type _State = InstanceState[Any]
+
+
+class _NotPlainError(Exception):
+    """The flush needs SQLAlchemy's unit of work."""
+
+
+class _Link(NamedTuple):
+    """A new object's foreign key, whose value the parent may get only from its own INSERT."""
+
+    child: _State
+    name: str
+    parent: _State
+    parent_name: str
+
+
+class _ModelChanges:
+    """The objects of one model that a flush writes."""
+
+    def __init__(self, plain: PlainModel) -> None:
+        self.plain = plain
+        self.new: list[_State] = []
+        self.links: list[_Link] = []
+        self.updates: list[Change] = []
+        self.deletions: list[Change] = []
+
+
+class FlushPlan:
+    """The writes of one flush. Creating a plan has no side effect, so the caller can still leave it to SQLAlchemy."""
+
+    def __init__(self, session: Session, is_allowed: Callable[[ModelInfo[Any]], bool]) -> None:
+        self._session = session
+        self._is_allowed = is_allowed
+        self._by_mapper: dict[Mapper[Any], _ModelChanges] = {}
+        self._pending = get_new(session)
+        self._new = [*self._pending]
+        self._deleted = [*get_deleted(session)]
+        self._edited = [*get_modified(session).difference(self._deleted)]
+        self._expiring: list[UpdateWrite] = []
+        for state in self._edited:
+            self._add_edited(state)
+        for state in self._new:
+            self._add_new(state)
+        for state in self._deleted:
+            self._add_deleted(state)
+        for changes in self._by_mapper.values():
+            self._check_keys(changes)
+        self._ordered = self._sort_models()
+
+    def bind_stages(self) -> Iterator[list[Write]]:
+        """Yield the writes that can travel together. The caller must execute and fill each list before the next."""
+        writes: list[Write] = []
+        for changes in self._ordered:
+            if writes and any(link.parent.key is None for link in changes.links):
+                yield writes
+                writes = []
+            for child, name, parent, parent_name in changes.links:
+                set_attribute(child.obj(), name, parent.dict.get(parent_name))
+            if changes.updates:
+                updates = bind_updates(changes.plain, changes.updates)
+                self._expiring += [write for write in updates if write.expired]
+                writes += updates
+            if changes.new:
+                writes += bind_inserts(changes.plain, [state.dict for state in changes.new])
+        for changes in self._ordered:
+            if changes.deletions:
+                has_version = changes.plain.columns.version is not None
+                writes.append(DeleteWrite(changes.plain, changes.deletions, compares_version=has_version))
+        if writes:
+            yield writes
+
+    def finish(self) -> None:
+        """Tell the session that its objects are written."""
+        mark_flushed(self._session, new=self._new, edited=self._edited, deleted=self._deleted)
+        if self._expiring:
+            entities = {id(state.dict): state.obj() for state in self._edited}
+            for write in self._expiring:
+                for row in write.rows:
+                    self._session.expire(entities[id(row)], write.expired)
+
+    def _find_changes(self, state: _State) -> _ModelChanges:
+        changes = self._by_mapper.get(state.mapper)
+        if changes is None:
+            model = model_of(state.class_)
+            if not self._is_allowed(model) or (plain := find_plain_model(model)) is None:
+                raise _NotPlainError
+            changes = self._by_mapper[state.mapper] = _ModelChanges(plain)
+        if "parents" in vars(state) and False in state.parents.values():  # The flush may delete it as an orphan.
+            raise _NotPlainError
+        return changes
+
+    def _add_edited(self, state: _State) -> None:
+        changes = self._find_changes(state)
+        plain = changes.plain
+        if (changed := plain.list_changed(state)) is None:
+            raise _NotPlainError
+        if changed:
+            changes.updates.append(Change(state.identity or (), state.dict, changed))
+        if len(changed) < len(originals_of(state)):
+            self._add_relationships(state, plain)
+
+    def _add_new(self, state: _State) -> None:
+        changes = self._find_changes(state)
+        if any(map(is_sql, map(type, state.dict.values()))):
+            raise _NotPlainError
+        self._add_relationships(state, changes.plain)
+        changes.new.append(state)
+
+    def _add_deleted(self, state: _State) -> None:
+        changes = self._find_changes(state)
+        if not changes.plain.deletes_alone(state) or not originals_of(state).keys().isdisjoint(
+            changes.plain.model.keys
+        ):
+            raise _NotPlainError
+        changes.deletions.append(Change(state.identity or (), state.dict))
+
+    def _add_relationships(self, state: _State, plain: PlainModel) -> None:
+        for name in filter(originals_of(state).__contains__, plain.links):
+            self._add_relationship(state, plain.links[name])
+
+    def _add_relationship(self, state: _State, link: RelationshipProperty[Any]) -> None:
+        """Accept a changed relationship if it only connects new objects with their parents."""
+        is_new = state.key is None
+        if link.secondary is not None or is_query(link) or not (is_new or link.uselist):
+            raise _NotPlainError
+        change = RelationshipChange(state, link)
+        if change.deleted or any(member.mapper is not link.mapper for member in change.added):
+            raise _NotPlainError
+        if link.direction is ONETOMANY:
+            for child in change.added:
+                self._link(child, state, link)
+        elif change.added:
+            self._link(state, change.added[0], link)
+        elif any(state.dict.get(name) is not None for name, _ in _list_copied(link)):  # The flush would clear it.
+            raise _NotPlainError
+
+    def _link(self, child: _State, parent: _State, link: RelationshipProperty[Any]) -> None:
+        if child not in self._pending or parent.session_id != child.session_id or parent.was_deleted:
+            raise _NotPlainError
+        for name, parent_name in _list_copied(link):
+            if parent.key is not None and parent_name not in parent.dict:
+                raise _NotPlainError
+            self._find_changes(child).links.append(_Link(child, name, parent, parent_name))
+
+    def _check_keys(self, changes: _ModelChanges) -> None:
+        """Leave missing, duplicate and unsortable keys to SQLAlchemy, which has its own errors for them."""
+        plain = changes.plain
+        model = plain.model
+        linked = {(link.child, link.name) for link in changes.links}
+        try:
+            changes.updates.sort(key=itemgetter(0))
+            changes.deletions.sort(key=itemgetter(0))
+            for state in changes.new:
+                key = tuple(map(state.dict.get, model.keys))
+                missing = {name for name, value in zip(model.keys, key, strict=True) if value is None}
+                if any((state, name) not in linked for name in missing - plain.generated_keys):
+                    raise _NotPlainError
+                if not missing and model.mapper.identity_key_from_primary_key(key) in self._session.identity_map:
+                    raise _NotPlainError
+        except TypeError as error:
+            raise _NotPlainError from error
+
+    def _sort_models(self) -> list[_ModelChanges]:
+        states = (*self._new, *self._edited, *self._deleted)
+        if len(states) == 1 and not any(changes.links for changes in self._by_mapper.values()):
+            return [*self._by_mapper.values()]
+        order = _find_order(frozenset(changes.plain for changes in self._by_mapper.values()))
+        # SQLAlchemy sorts single objects, and not models, if related objects are deleted or form a tree.
+        if order is None or (self._deleted and order.are_related):
+            raise _NotPlainError
+        if order.recursive and any(
+            not order.recursive.isdisjoint((*state.dict, *originals_of(state))) for state in states
+        ):
+            raise _NotPlainError
+        return [self._by_mapper[mapper] for mapper in order.mappers]
+
+
+def plan_flush(session: Session, is_allowed: Callable[[ModelInfo[Any]], bool]) -> FlushPlan | None:
+    """Return the plan for a session's pending changes, or None if SQLAlchemy has to write them.
+
+    `is_allowed` tells whether no listener needs to see the writes of a model.
+    """
+    try:
+        return FlushPlan(session, is_allowed)
+    except _NotPlainError:
+        return None
+
+
+class _Order(NamedTuple):
+    """The order in which a flush writes some models."""
+
+    mappers: list[Mapper[Any]]
+    are_related: bool
+    recursive: frozenset[str]
+    """The names of the relationships from a model to itself."""
+
+
+@lru_cache(256)
+def _find_order(models: Collection[PlainModel]) -> _Order | None:
+    """Sort parents before their children, and otherwise by name. Return None if the order is not that simple."""
+    by_base = {plain.model.mapper.base_mapper: plain for plain in models}
+    parents: dict[Mapper[Any], set[Mapper[Any]]] = {base: set() for base in by_base}
+    recursive: set[str] = set()
+    are_related = False
+    for base, plain in by_base.items():
+        for link in plain.links.values():
+            other = link.mapper.base_mapper
+            are_related |= other in by_base
+            if other is base:
+                recursive.add(link.key)
+            elif other in by_base and link.direction is MANYTOONE:
+                parents[base].add(other)
+            elif other in by_base and link.direction is ONETOMANY:
+                parents[other].add(base)
+    if len(by_base) < len(models) or any(_has_undeclared_parent(base, parents) for base in by_base):
+        return None
+    sorter = TopologicalSorter(parents)
+    try:
+        sorter.prepare()
+    except CycleError:
+        return None
+    ordered: list[Mapper[Any]] = []
+    while level := sorter.get_ready():
+        ordered += sorted(level, key=get_flush_order)
+        sorter.done(*level)
+    return _Order([by_base[base].model.mapper for base in ordered], are_related, frozenset(recursive))
+
+
+def _has_undeclared_parent(child: Mapper[Any], parents: dict[Mapper[Any], set[Mapper[Any]]]) -> bool:
+    """Return whether a foreign key without a relationship makes the flush rely on the exact order of SQLAlchemy."""
+    others = parents.keys() - parents[child] - {child}
+    tables: list[Any] = [other.tables[0] for other in others]
+    return any(key.references(table) for key in child.tables[0].foreign_keys for table in tables)
+
+
+@lru_cache(1000)
+def _list_copied(link: RelationshipProperty[Any]) -> list[tuple[str, str]]:
+    """Return the attributes of the child that a flush copies from the parent, each with that of the parent."""
+    parent, child = (link.parent, link.mapper) if link.direction is ONETOMANY else (link.mapper, link.parent)
+    return [
+        (child.get_property_by_column(target).key, parent.get_property_by_column(source).key)
+        for source, target in link.synchronize_pairs
+    ]

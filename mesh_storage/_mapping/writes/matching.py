@@ -1,0 +1,158 @@
+"""Find and lock the stored rows of a `put` with precompiled queries, and work out what has to change in them."""
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import sqlalchemy as sa
+
+from mesh_storage._mapping.column_codecs import NUMBER, internal, stored_type
+from mesh_storage._mapping.criteria_cache import Bound, Query
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.session.writing import find_differences
+from mesh_storage._mapping.table_sql import values_of
+from mesh_storage._mapping.write_values import Names, preparer_of
+from mesh_storage._mapping.writes.models import PlainModel
+from mesh_storage._mapping.writes.rows import Change, Values
+from mesh_storage._mapping.writes.statements import is_plain_json
+from mesh_storage._postgres import jsonb
+from mesh_storage._postgres.statement import IDENTITIES, Plan
+from mesh_storage.errors import InvalidInputError
+
+_EXACT_CLASSES = {str, int, bool, bytes}
+
+
+class Put:
+    """The rows of one `put`. Its objects stay unchanged, so that a flush can still take over."""
+
+    def __init__(self, plain: PlainModel, entities: list[Any], stored: dict[int, Values], order: list[str]) -> None:
+        self._plain = plain
+        preparer = preparer_of(plain.model)
+        self.stored = stored
+        """The rows that exist, as they were before the call, by the positions of their objects."""
+        self.omitted = [*map(preparer.list_omitted, entities)]
+        self.new = sorted((number for number in range(len(entities)) if number not in stored), key=order.__getitem__)
+        """The positions of the other objects, in the order in which they are inserted."""
+        self.results = [stored.get(number) or vars(entity).copy() for number, entity in enumerate(entities)]
+        """The values that each object will show."""
+        self._replaced = {number: preparer.replaced_values(entities[number]) for number in stored}
+        self._changed: dict[int, Values] = {}
+
+    def list_new_rows(self) -> list[Values]:
+        return [self.results[number] for number in self.new]
+
+    def has_valid_json(self) -> bool:
+        """Validate the JSON values for the stored rows before anything is inserted."""
+        model = self._plain.model
+        try:
+            for name in model.documents:
+                values = [row[name] for row in self._replaced.values() if row.get(name) is not None]
+                if is_plain_json(model.columns[name], values):
+                    jsonb.write(values)
+        except InvalidInputError:
+            return False
+        return True
+
+    def list_differing_rows(self) -> list[Values]:
+        for number, replaced in self._replaced.items():
+            if changed := find_changes(self._plain.model, replaced, self.stored[number]):
+                self._changed[number] = changed
+        return [self.stored[number] for number in self._changed]
+
+    def plan_changes(self, locked: dict[int, Values]) -> list[Change] | None:
+        """Return the updates, given the differing rows as they are under a lock, or None if a flush has to go on."""
+        model = self._plain.model
+        if len(locked) < len(self._changed):
+            return None
+        changes: list[Change] = []
+        for position, (number, found) in enumerate(self._changed.items()):
+            row = locked[position]
+            is_same = not model.documents and row == self.stored[number]  # In a JSON value, 1 would equal True.
+            changed = found if is_same else find_changes(model, self._replaced[number], row)
+            if not self._plain.updatable.issuperset(changed):
+                return None
+            self.stored[number] = row
+            self.results[number] = row | changed
+            if changed:
+                changes.append(Change(tuple(map(row.get, model.keys)), self.results[number], frozenset(changed)))
+        return changes
+
+
+def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
+    """Return whether each object has a whole key `by`, and nothing else that could identify or fill its row."""
+    model = plain.model
+    columns = plain.columns
+    # An array of an enum takes its type from a reference to the table. A deferred key needs advisory locks.
+    if (
+        plain.has_fetched_columns
+        or columns.deferred.intersection(by)
+        or any(_is_enum(model, name) for name in (*by, *model.keys))
+    ):
+        return False
+    if any(value is None for name in by for value in values_of(name, rows)):
+        return False
+    if any(value is not None for name in {*model.keys}.difference(by) for value in values_of(name, rows)):
+        return False
+    # Unlike `add`, `put` stores None as NULL in such a column.
+    return not any(row.get(name, ...) is None for name in columns.filled_in for row in rows)
+
+
+def encode_keys(model: ModelInfo[Any], names: Names, rows: list[Values]) -> list[list[Any]]:
+    """Return the values to send for each of the attributes."""
+    return [model.values[name].send_many(values_of(name, rows)) for name in names]
+
+
+def describe_keys(model: ModelInfo[Any], names: Names, sent: list[list[Any]]) -> list[str]:
+    """Return a text for each key. Equal keys have the same one, and concurrent calls insert in their order."""
+    normalized = (map(model.values[name].canonical, values) for name, values in zip(names, sent, strict=True))
+    return [*map(repr, map(list, zip(*normalized, strict=True)))]
+
+
+def bind_search(model: ModelInfo[Any], names: Names, sent: list[list[Any]], *, locks: bool) -> Bound:
+    """Return the query for the rows with these keys. Each row ends with the position of its key, counted from 1."""
+    is_single = len(sent[0]) == 1
+    parameters: dict[str, Any] = {IDENTITIES: ()}
+    for number, values in enumerate(sent):
+        parameters[internal("key", number)] = values[0] if is_single else values
+    return _compile_search(model, names, is_single=is_single, locks=locks).bound(parameters)
+
+
+def find_changes(model: ModelInfo[Any], replaced: Values, stored: Values) -> Values:
+    """Return the values that differ from those of the stored row."""
+    changed: Values = {}
+    for name, value in replaced.items():
+        kind = value.__class__
+        # Most values need none of the conversions with which `find_differences` compares.
+        if kind in _EXACT_CLASSES and kind is stored[name].__class__ and model.values[name].is_compared_exactly:
+            if value != stored[name]:
+                changed[name] = value
+        else:
+            changed |= find_differences(model, {name: value}, stored)
+    return changed
+
+
+@cache
+def _is_enum(model: ModelInfo[Any], name: str) -> bool:
+    return isinstance(stored_type(model.columns[name].type), sa.Enum)
+
+
+@cache
+def _compile_search(model: ModelInfo[Any], names: Names, *, is_single: bool, locks: bool) -> Query:
+    codecs = [model.values[name] for name in names]
+    labels = [internal("key", number) for number in range(len(names))]
+    wanted: Sequence[Any]
+    if is_single:
+        wanted = [sa.bindparam(label, type_=codec.sent_as) for label, codec in zip(labels, codecs, strict=True)]
+        rows = model.selected.add_columns(sa.literal_column("1"))
+    else:
+        arrays = (codec.array(label) for label, codec in zip(labels, codecs, strict=True))
+        given = sa.func.unnest(*arrays).table_valued(*labels, with_ordinality=NUMBER, name=internal("input"))
+        given = given.render_derived()
+        wanted = [given.c[label] for label in labels]
+        rows = model.selected.add_columns(given.c[NUMBER]).join(given, sa.true())
+    for name, codec, value in zip(names, codecs, wanted, strict=True):
+        rows = rows.where(model.columns[name] == codec.received(value))
+    if locks:  # A fixed order avoids deadlocks.
+        rows = rows.order_by(*model.ties).with_for_update(of=model.table, key_share=True)
+    # The planner has to see how many keys there are, so the arrays are ordinary parameters.
+    return model.query(rows, writes=locks, plan=Plan.FORCED)

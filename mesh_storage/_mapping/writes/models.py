@@ -1,0 +1,141 @@
+"""Decide which models have precompiled writes, and which changes of their rows need nothing but one statement.
+
+This is an allowlist. Before you admit a feature, make tests/mapping/test_write_equivalence.py generate it.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import MANYTOONE, InstanceState, RelationshipProperty
+from sqlalchemy.sql import visitors
+
+from mesh_storage._adapters.sqlalchemy import events_of, originals_of
+from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults, list_incoming
+from mesh_storage._mapping.column_codecs import has_fast_type, is_sql
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.write_values import preparer_of, takes_context
+
+
+class PlainModel:
+    """What a flush does for the objects of one model. `is_supported` is false if it does more than we can repeat."""
+
+    def __init__(self, model: ModelInfo[Any]) -> None:
+        self.model = model
+        mapper = model.mapper
+        self.declarations = _count_declarations(model)
+        self.links = {link.key: link for link in mapper.relationships if not link.viewonly}
+        incoming = [link for base in mapper.iterate_to_root() for link in list_incoming(base)]
+        self.is_supported = model.has_one_table and not any(_find_obstacles(model, [*self.links.values(), *incoming]))
+        if not self.is_supported:
+            return
+        self.columns = preparer_of(model).columns
+        # If such a column changes, a flush also changes the foreign keys of the session's other objects.
+        referenced = {source for link in (*self.links.values(), *incoming) for source, _ in link.synchronize_pairs}
+        self.updatable = {
+            name
+            for name, column in model.columns.items()
+            if name in self.columns.writable and name not in (*model.keys, self.columns.version)
+            if column not in referenced
+        }
+        self.generated_keys = {name for name in model.keys if _is_generated(model.columns[name])}
+        self.has_fetched_columns = any(is_fetched(column, model) for column in model.columns.values())
+        self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
+        self._follows_deletions = any(map(_follows_deletion, self.links.values()))
+
+    def deletes_alone(self, state: InstanceState[Any] | None) -> bool:
+        """Return whether a flush would send nothing but a DELETE for this object, or for one without relationships."""
+        events = events_of(self.model.mapper)
+        if self._follows_deletions or events.before_delete or events.after_delete:
+            return False
+        if state is None:
+            return True
+        is_relinked = not self.links.keys().isdisjoint(originals_of(state))
+        return not is_relinked and self._children.isdisjoint(state.dict) and self.knows_version(state)
+
+    def list_changed(self, state: InstanceState[Any]) -> frozenset[str] | None:
+        """Return the columns that a flush would update, or None if it has to do more for this stored object."""
+        values = state.dict
+        if state.expired_attributes or not self.knows_version(state):
+            return None
+        changed: list[str] = []
+        for name, original in originals_of(state).items():
+            if name in self.links and state.session_id is not None:  # The plan of the flush follows these.
+                continue
+            if name not in self.updatable or name not in values or is_sql(values[name].__class__):
+                return None
+            if self.model.columns[name].type.compare_values(values[name], original) is not True:
+                changed.append(name)
+        return frozenset(changed)
+
+    def knows_version(self, state: InstanceState[Any]) -> bool:
+        """Return whether a stored object shows the version that it was read with, or needs none."""
+        name = self.columns.version
+        return name is None or (state.dict.get(name) is not None and name not in originals_of(state))
+
+
+_known: dict[ModelInfo[Any], PlainModel] = {}
+
+
+def find_plain_model(model: ModelInfo[Any]) -> PlainModel | None:
+    """Return the description of a model's writes, or None if they need a flush. The caller checks for listeners."""
+    plain = _known.get(model)
+    if plain is None or plain.declarations != _count_declarations(model):
+        plain = _known[model] = PlainModel(model)
+    return plain if plain.is_supported else None
+
+
+def is_fetched(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:
+    """Return whether an UPDATE expires a column that a trigger sets. RETURNING would miss an AFTER trigger's value."""
+    mapper = model.mapper
+    is_returned = (
+        column.computed is not None or column is mapper.version_id_col or mapper.base_mapper.eager_defaults is True
+    )
+    return column.server_onupdate is not None and column.onupdate is None and not is_returned
+
+
+def _count_declarations(model: ModelInfo[Any]) -> tuple[int, ...]:
+    """Return numbers that change when a later class adds a column to the table, or a relationship to the model."""
+    return len(model.mapper.attrs), len(model.table.c), len(list_incoming(model.mapper))
+
+
+def _find_obstacles(model: ModelInfo[Any], links: list[RelationshipProperty[Any]]) -> Iterator[object]:
+    mapper = model.mapper
+    yield len(mapper.column_attrs) != len(model.columns)  # A flush expires a `column_property`.
+    yield any(len(attribute.columns) > 1 for attribute in mapper.column_attrs)
+    yield {*mapper.primary_key} != {*model.table.primary_key}
+    yield any(column.type.sort_key_function for column in mapper.primary_key)
+    yield mapper.base_mapper.eager_defaults is False or not model.table.implicit_returning
+    yield not mapper.base_mapper.batch or mapper.legacy_is_orphan
+    yield any(link.post_update for link in links)
+    yield any(is_sql(value.__class__) for value in list_dataclass_defaults(mapper).values())
+    if (version := mapper.version_id_col) is not None:
+        yield not any(version is column for column in model.columns.values())
+        # Without a generator, the application may assign the versions itself.
+        yield not mapper.version_id_generator and (version.server_default is None or version.onupdate is not None)
+    for column in model.table.c:
+        yield not has_fast_type(column.type) and (column.default is not None or column.onupdate is not None)
+        yield not _is_plain_default(column.onupdate)
+        yield not _is_plain_default(column.default) and not (column.primary_key and column.default.is_sequence)
+
+
+def _is_plain_default(default: Any) -> bool:
+    """Return whether a default is absent, a constant, a function without arguments, or SQL with constant values."""
+    if default is None or default.is_scalar:
+        return True
+    if default.is_callable:
+        return not takes_context(default)
+    if not default.is_clause_element:
+        return False
+    parameters = (part for part in visitors.iterate(default.arg) if isinstance(part, sa.BindParameter))
+    return not any(part.required or part.callable or part.expanding or part.literal_execute for part in parameters)
+
+
+def _is_generated(key: sa.Column[Any]) -> bool:
+    return key.default is not None or key.server_default is not None or key is key.table.autoincrement_column
+
+
+def _follows_deletion(link: RelationshipProperty[Any]) -> bool:
+    if link.direction is MANYTOONE:
+        return link.cascade.delete or link.cascade.delete_orphan
+    return not link.passive_deletes

@@ -1,0 +1,90 @@
+"""Admit, validate and complete the constructed objects that `add` and `put` write without a flush.
+
+A function that finds an unusual or invalid value only says so. The flush then handles it, or names it in its error.
+"""
+
+from collections.abc import Collection, Sequence
+from enum import Enum
+from itertools import chain
+from types import NoneType
+from typing import Any
+
+from sqlalchemy.orm import InstanceState
+
+from mesh_storage._adapters.sqlalchemy.object_state import mark_stored
+from mesh_storage._mapping.column_codecs import is_sql
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.mutation_tracking import get_documents
+from mesh_storage._mapping.session.shared_values import record_copies
+from mesh_storage._mapping.table_sql import values_of
+from mesh_storage._mapping.writes.models import PlainModel
+from mesh_storage._mapping.writes.rows import Values
+from mesh_storage._mapping.writes.statements import is_plain_json
+from mesh_storage.errors import InvalidInputError
+from mesh_storage.models.inspection import LABELS
+from mesh_storage.models.labels import copy_assigned_labels
+
+type _State = InstanceState[Any]
+
+
+def are_constructed(model: ModelInfo[Any], states: Sequence[_State], rows: Sequence[Values]) -> bool:
+    """Return whether these are new objects of exactly this model, with nothing but plain values for their columns."""
+    return (
+        all(state.class_ is model.model and not (state.key or state.session_id) for state in states)
+        and all(map(model.has_only_columns, rows))
+        and not any(map(is_sql, {*map(type, chain.from_iterable(map(dict[str, Any].values, rows)))}))
+        and not (model.documents and any(map(get_documents, states)))
+    )
+
+
+def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
+    """Return whether the values of new objects can be sent as they are. Binding them validates the JSON values."""
+    model = plain.model
+    columns = plain.columns
+    given = set[str]().union(*rows) & model.columns.keys()
+    required = columns.required.union(model.keys) - plain.generated_keys
+    if not (required <= given and columns.fixed.isdisjoint(given)):
+        return False
+    for name in given:
+        values = values_of(name, rows)
+        kinds = {*map(type, values)}
+        if NoneType in kinds:
+            if name in required:
+                return False
+            values = [value for value in values if value is not None]
+        if _needs_conversion(plain, name, kinds):
+            return False
+        try:
+            if name == LABELS or not is_plain_json(model.columns[name], values):
+                model.values[name].send_many(values)
+        except InvalidInputError:
+            return False
+    return not any(row.get(name) == row.get(other) for name, other in columns.differing for row in rows)
+
+
+def _needs_conversion(plain: PlainModel, name: str, kinds: Collection[type]) -> bool:
+    if plain.model.values[name].is_sent_unchanged:
+        return any(issubclass(kind, Enum) for kind in kinds)
+    return name in plain.columns.ours and any(issubclass(kind, float) for kind in kinds)
+
+
+def complete(model: ModelInfo[Any], states: Sequence[_State], rows: Sequence[Values]) -> None:
+    """Make written objects stand for their rows. A column that an INSERT has omitted, without a default, is NULL."""
+    identity_class = model.mapper.identity_key_from_primary_key(())[0]
+    keys = zip(*(values_of(name, [*rows]) for name in model.keys), strict=True)
+    names = model.columns.keys()
+    for state, row, key in zip(states, rows, keys, strict=True):
+        if len(row) <= len(names):  # The dict also has the instance state.
+            row.update(dict.fromkeys(names - row.keys()))
+        mark_stored(state, (identity_class, key, None))
+    copy_mutable_values(model, states)
+
+
+def copy_mutable_values(model: ModelInfo[Any], states: Sequence[_State]) -> None:
+    """Untie the written JSON values, arrays and labels from the caller's, and record them as stored."""
+    if model.documents:
+        for state in states:
+            record_copies(state, model.documents)
+    if LABELS in model.columns:
+        for state in states:
+            copy_assigned_labels(state.obj())

@@ -1,0 +1,235 @@
+"""Bind the values of many rows to precompiled writes, check the results, and give the rows their generated values.
+
+A row is a dict from attribute names to values, usually an object's `__dict__`. A failed write leaves it unchanged.
+"""
+
+import warnings
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import batched, chain, groupby, repeat
+from operator import is_not, itemgetter
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import psycopg
+from sqlalchemy.exc import DBAPIError, SAWarning
+from sqlalchemy.orm.exc import FlushError, StaleDataError
+
+from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults
+from mesh_storage._adapters.sqlalchemy.shared_defaults import copy_default
+from mesh_storage._mapping.table_sql import values_of
+from mesh_storage._mapping.writes.models import PlainModel
+from mesh_storage._mapping.writes.statements import (
+    Insert,
+    Parameter,
+    RowStatement,
+    Update,
+    compile_delete,
+    compile_insert,
+    compile_update,
+)
+from mesh_storage._postgres.batches import Batch
+from mesh_storage._postgres.statement import Identity, Row
+
+_MAX_INSERTED_ROWS = 1000
+_MAX_INSERTED_VALUES = 32_700
+"""These are SQLAlchemy's limits for one INSERT, so a statement-level trigger fires as often as in a flush."""
+
+type Values = dict[str, Any]
+
+
+class Change(NamedTuple):
+    """A stored row to update or delete. `values` has its new values, and the version that it must have."""
+
+    key: Identity
+    values: Values
+    names: frozenset[str] = frozenset()
+    """The attributes to update."""
+
+
+class Write(Batch):
+    """Consecutive rows that one statement writes."""
+
+    def __init__(self, compiled: RowStatement, rows: list[Values], keys: Sequence[Identity] = ()) -> None:
+        self._compiled = compiled
+        self.rows = rows
+        self._generated = _call_defaults(compiled, len(rows))
+        values = {parameter: values_of(parameter.attribute or "", rows) for parameter in compiled.assigned}
+        for position, parameter in enumerate(compiled.conditions):
+            is_key = position < len(keys[0])
+            values[parameter] = (
+                [key[position] for key in keys] if is_key else values_of(parameter.attribute or "", rows)
+            )
+        if compiled.version is not None:
+            former = values[compiled.conditions[-1]] if keys else repeat(None, len(rows))
+            generate: Any = compiled.model.mapper.version_id_generator
+            self._generated[compiled.version] = [*map(generate, former)]
+        super().__init__(compiled.statement, compiled.bind(values | self._generated, len(rows)))
+
+    def check(self) -> None:
+        """Raise the error of a flush if the statement has missed a row."""
+
+    def fill(self) -> None:
+        """Give the rows the values that Python or the server has generated."""
+        self._fill_defaults()
+        if self._compiled.returned:
+            self._fill_returned(self.rows, [row for (row,) in self.results])
+
+    def _fill_defaults(self) -> None:
+        for parameter, values in self._generated.items():
+            if (name := parameter.attribute) is not None:
+                for row, value in zip(self.rows, values, strict=True):
+                    row[name] = copy_default(value, parameter.column)
+
+    def _fill_returned(self, rows: Sequence[Values], results: Sequence[Row]) -> None:
+        for position, (name, read) in enumerate(self._compiled.returned.items()):
+            values = map(itemgetter(position), results)
+            for row, value in zip(rows, values if read is None else map(read, values), strict=True):
+                row[name] = value
+
+
+class InsertWrite(Write):
+    """New rows. Several of them may share one execution."""
+
+    def __init__(self, compiled: Insert, rows: list[Values]) -> None:
+        super().__init__(compiled, rows)
+        self._insert = compiled
+        self._is_joined = compiled.takes_many_rows and len(rows) > 1
+        if self._is_joined:
+            self.statement = compiled.repeat_row(len(rows))
+            self.parameter_sets = [[*chain.from_iterable(self.parameter_sets)]]
+
+    def check(self) -> None:
+        if self.row_count < len(self.rows) and (self._is_joined or self._insert.has_generated_key):
+            raise FlushError(
+                f"the INSERT into {self._insert.model.table.name} has returned {self.row_count} of {len(self.rows)} "
+                "rows; a trigger may have skipped the others"
+            )
+
+    def fill(self) -> None:
+        self._fill_defaults()
+        if self._is_joined:
+            self._fill_returned(self.rows, self._match_results())
+        elif self._insert.returned:  # A trigger may have skipped a row whose key is known.
+            stored = [(row, results[0]) for row, results in zip(self.rows, self.results, strict=True) if results]
+            self._fill_returned([row for row, _ in stored], [result for _, result in stored])
+
+    def _fill_returned(self, rows: Sequence[Values], results: Sequence[Row]) -> None:
+        keys = () if self._insert.has_generated_key else self._insert.model.keys
+        given = {name: values_of(name, [*rows]) for name in keys}
+        super()._fill_returned(rows, results)
+        for name, values in given.items():  # An object keeps its key in the form in which the caller gave it.
+            for row, value in zip(rows, values, strict=True):
+                row[name] = value
+
+    def _match_results(self) -> list[Row]:
+        """Return the results in the order of the rows, which RETURNING does not promise."""
+        model = self._insert.model
+        (results,) = self.results
+        positions = [[*self._insert.returned].index(name) for name in model.keys]
+        if self._insert.has_generated_key:  # The sequence has numbered the rows in ascending order.
+            return sorted(results, key=itemgetter(*positions))
+        by_key = {tuple(result[position] for position in positions): result for result in results}
+        keys: Iterator[Identity] = zip(*(values_of(name, self.rows) for name in model.keys), strict=True)
+        if not model.has_plain_key:
+            keys = (tuple(UUID(str(part)) for part in key) for key in keys)
+            by_key = {tuple(UUID(str(part)) for part in key): result for key, result in by_key.items()}
+        try:
+            return [by_key[key] for key in keys]
+        except KeyError:
+            message = f"the INSERT into {model.table.name} has returned other keys; a trigger may have changed them"
+            raise FlushError(message) from None
+
+
+class UpdateWrite(Write):
+    """Stored rows with new values for the same attributes."""
+
+    def __init__(self, compiled: Update, changes: list[Change]) -> None:
+        super().__init__(compiled, [change.values for change in changes], [change.key for change in changes])
+        self.expired = compiled.expired
+
+    def check(self) -> None:
+        if self.row_count != len(self.rows):
+            raise StaleDataError(
+                f"UPDATE statement on table '{self._compiled.model.table.description}' expected to update "
+                f"{len(self.rows)} row(s); {self.row_count} were matched."
+            )
+
+
+class DeleteWrite(Write):
+    """Stored rows to delete."""
+
+    def __init__(self, plain: PlainModel, changes: list[Change], *, compares_version: bool) -> None:
+        compiled = compile_delete(plain, compares_version=compares_version)
+        super().__init__(compiled, [change.values for change in changes], [change.key for change in changes])
+
+    def check(self) -> None:
+        model = self._compiled.model
+        if self.row_count == len(self.rows) or not model.mapper.base_mapper.confirm_deleted_rows:
+            return
+        message = (
+            f"DELETE statement on table '{model.table.description}' expected to delete {len(self.rows)} row(s); "
+            f"{self.row_count} were matched."
+        )
+        if model.mapper.version_id_col is not None:
+            raise StaleDataError(message)
+        warnings.warn(message, SAWarning, stacklevel=2)
+
+
+def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
+    """Return the writes that insert the rows in this order."""
+    always, optional = _list_inserted(plain)
+    # None stands for a column's default, unless its type stores None as a value, as JSON does.
+    flags = [
+        [name in row for row in rows] if stores_none else [*map(is_not, values_of(name, rows), repeat(None))]
+        for name, stores_none in optional.items()
+    ]
+    writes: list[InsertWrite] = []
+    for shape, group in groupby(zip(zip(*flags, strict=True), rows, strict=True), itemgetter(0)):
+        given = always.union(name for name, is_given in zip(optional, shape, strict=True) if is_given)
+        compiled = compile_insert(plain, given)
+        size = min(_MAX_INSERTED_ROWS, _MAX_INSERTED_VALUES // (len(compiled.statement.numbered.formats) or 1))
+        for chunk in batched(map(itemgetter(1), group), size, strict=False):
+            writes.append(InsertWrite(compiled, [*chunk]))  # noqa: PERF401 - this is an inner loop
+    return writes
+
+
+def bind_updates(plain: PlainModel, changes: list[Change]) -> list[UpdateWrite]:
+    """Return the writes that update the rows in the order of their keys, so that transactions do not deadlock."""
+    groups = groupby(sorted(changes, key=itemgetter(0)), itemgetter(2))
+    return [UpdateWrite(compile_update(plain, names), [*group]) for names, group in groups]
+
+
+def check_results(writes: Sequence[Write]) -> None:
+    """Check the writes that have been executed. A flush would not have sent the later ones, whose error may follow."""
+    for write in writes:
+        if write.is_complete:
+            write.check()
+
+
+def wrap_conversion_error(error: Exception) -> Exception:
+    """Return the `StatementError` in which a flush reports the error of a default function or a column type."""
+    return DBAPIError.instance("a write of a row", {}, error, psycopg.Error, hide_parameters=True)
+
+
+@lru_cache(1000)
+def _list_inserted(plain: PlainModel) -> tuple[frozenset[str], dict[str, bool]]:
+    """Return the attributes that every INSERT sends, and whether each of the others stores None as a value."""
+    dataclass_defaults = list_dataclass_defaults(plain.model.mapper)
+    optional = {
+        name: column.type.should_evaluate_none
+        for name, column in plain.model.columns.items()
+        if column.primary_key
+        or column.default is not None
+        or column.server_default is not None
+        or column.type.should_evaluate_none
+        or column in dataclass_defaults
+    }
+    return frozenset(plain.model.columns.keys() - optional.keys()), optional
+
+
+def _call_defaults(compiled: RowStatement, count: int) -> dict[Parameter, list[Any]]:
+    """Return each default's value for each row. The functions are called row by row, as in a flush."""
+    functions = compiled.default_functions
+    values = [function(None) for _ in range(count) for function in functions]
+    return {parameter: values[position :: len(functions)] for position, parameter in enumerate(compiled.defaults)}

@@ -1,0 +1,265 @@
+"""Compile the INSERT, UPDATE and DELETE that a flush would send for a row, once for each set of written columns.
+
+Parameters have the same casts and conversions as in a flush, so the server stores the same values. A statement has a
+RETURNING clause only if there is a generated value, because reading a row needs a privilege and passes a policy.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
+from functools import cache, lru_cache
+from itertools import repeat
+from typing import Any
+
+import sqlalchemy as sa
+
+from mesh_storage._adapters.sqlalchemy import dialect, find_bind_processor
+from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults
+from mesh_storage._mapping.column_codecs import internal, reader
+from mesh_storage._mapping.criteria_cache import Query, compile_text
+from mesh_storage._mapping.writes.models import PlainModel, is_fetched
+from mesh_storage._postgres import jsonb
+from mesh_storage._postgres.statement import MAX_PREPARED_ROWS, Numbered, Plan, Statement
+
+_MAX_CACHED = 1000
+_JSON_CONTAINERS = {dict, list}
+
+
+def is_plain_json(column: sa.Column[Any], values: Iterable[object]) -> bool:
+    """Return whether these are dicts and lists for a JSON column, which are validated as they are encoded."""
+    return _is_json(column) and _JSON_CONTAINERS.issuperset(map(type, values))
+
+
+@cache
+def _is_json(column: sa.Column[Any]) -> bool:
+    return isinstance(column.type.dialect_impl(dialect()), sa.JSON)
+
+
+class Parameter:
+    """The placeholder for one value of each row."""
+
+    def __init__(self, name: str, column: Any, attribute: str | None) -> None:
+        self.name = name
+        self.column = column
+        self.attribute = attribute
+        """The attribute that shows the value, or None if the model does not map the column."""
+        self.placeholder = sa.bindparam(name, type_=column.type)
+        self._process = find_bind_processor(column.type)
+
+    def encode(self, values: list[Any]) -> Sequence[Any]:
+        """Return the values to pass to psycopg."""
+        if self._process is None:
+            return values
+        if is_plain_json(self.column, values):
+            return jsonb.write(values).texts  # psycopg would call this once for each value.
+        return [*map(self._process, values)]
+
+
+class RowStatement:
+    """A write of one row, and the sources of its values."""
+
+    statement: Statement
+
+    def __init__(self, plain: PlainModel) -> None:
+        self.model = plain.model
+        self._attributes = {column: name for name, column in plain.model.columns.items()}
+        self._constants: Mapping[str, Any] = {}
+        self.assigned: list[Parameter] = []
+        """The parameters whose values come from attributes."""
+        self.defaults: list[Parameter] = []
+        self.default_functions: list[Callable[[None], Any]] = []
+        self.version: Parameter | None = None
+        """The parameter for the new version, if the model generates it in Python."""
+        self.conditions: list[Parameter] = []
+        """The parameters that find the row: its primary key, and then any expected version."""
+        self.returned: dict[str, Callable[[Any], Any] | None] = {}
+        """The attributes in the RETURNING clause, each with the function that converts its value."""
+
+    def bind(self, values: dict[Parameter, list[Any]], count: int) -> list[Sequence[Any]]:
+        """Return the parameter values of each row, in the order of the placeholders."""
+        columns: dict[str, Iterable[Any]] = {name: repeat(value, count) for name, value in self._constants.items()}
+        for parameter, column in values.items():
+            columns[parameter.name] = parameter.encode(column)
+        ordered = self.statement.numbered.values(columns)
+        return [*zip(*ordered, strict=True)] if ordered else [()] * count
+
+    def _create_parameter(self, kind: str, column: Any) -> Parameter:
+        # A column's own name could be that of another parameter, or contain a character such as `%`.
+        position = [*self.model.table.c.keys()].index(column.key)
+        return Parameter(internal(kind, position), column, self._attributes.get(column))
+
+    def _assign(self, column: Any) -> Any:
+        self.assigned.append(self._create_parameter("value", column))
+        return self.assigned[-1].placeholder
+
+    def _generate_version(self, column: Any) -> Any:
+        self.version = self._create_parameter("value", column)
+        return self.version.placeholder
+
+    def _apply_default(self, column: Any, default: Any) -> Any:
+        if default.is_clause_element:
+            self._return(column)
+            return default.arg.self_group()
+        self.defaults.append(self._create_parameter("value", column))
+        self.default_functions.append(default.arg if default.is_callable else lambda _: default.arg)
+        return self.defaults[-1].placeholder
+
+    def _return(self, column: Any) -> None:
+        if column in self._attributes:
+            self.returned[self._attributes[column]] = reader(column.type)
+
+    def _find_row(self, *, compares_version: bool) -> list[Any]:
+        mapper = self.model.mapper
+        columns: list[Any] = [*mapper.primary_key]
+        if compares_version:
+            columns.append(mapper.version_id_col)
+        self.conditions = [self._create_parameter("old", column) for column in columns]
+        return [parameter.column == parameter.placeholder for parameter in self.conditions]
+
+    def _compile(self, element: Any, plan: Plan = Plan.FORCED) -> Statement:
+        """Compile SQL, and keep the values of the parameters that SQL defaults have brought along."""
+        kind = {"binary": False, "writes": True, "of_arrays": False, "returned": None}
+        query = Query(element, self.model.table.name, plan=self._limit_plan(plan), **kind)
+        own = {
+            parameter.name
+            for parameter in (*self.assigned, *self.defaults, *self.conditions, self.version)
+            if parameter
+        }
+        _, values = query.bound({})
+        self._constants = {name: value for name, value in values.items() if name not in own}
+        return query.statement
+
+    def _limit_plan(self, plan: Plan) -> Plan:
+        return plan if self.model.is_library_table else Plan.FREE
+
+
+class Insert(RowStatement):
+    """The INSERT for rows that have values for the attributes `given`."""
+
+    def __init__(self, plain: PlainModel, given: frozenset[str]) -> None:
+        super().__init__(plain)
+        model = self.model
+        mapper = model.mapper
+        dataclass_defaults = list_dataclass_defaults(mapper)
+        values: dict[Any, Any] = {}
+        for column in model.table.c:
+            if column is mapper.version_id_col and mapper.version_id_generator:
+                values[column] = self._generate_version(column)
+            elif self._attributes.get(column) in given:
+                values[column] = self._assign(column)
+            elif column in dataclass_defaults:
+                values[column] = self._apply_default(column, sa.ColumnDefault(dataclass_defaults[column]))
+            elif column.default is not None and not column.default.is_sequence:
+                values[column] = self._apply_default(column, column.default)
+            elif column.default is not None and not column.default.optional:
+                values[column] = column.default.next_value()
+                self._return(column)
+            elif column.server_default is not None or column.primary_key:
+                self._return(column)
+        self._return_eager_columns()
+        self.has_generated_key = not self.returned.keys().isdisjoint(model.keys)
+        # Like a flush, send many rows in one statement only if that is faster, and each result can find its object.
+        self.takes_many_rows = bool(self.returned and values) and self._can_match_results()
+        if self.takes_many_rows:
+            for column in mapper.primary_key:
+                self._return(column)
+        self._compile_parts(values)
+
+    def _return_eager_columns(self) -> None:
+        """Return the columns that a flush would load with a SELECT, because the model has `eager_defaults=True`."""
+        if self.model.mapper.base_mapper.eager_defaults is True:
+            for column in self.model.columns.values():
+                is_renewed = column.server_onupdate is not None or getattr(column.onupdate, "is_clause_element", False)
+                if is_renewed and column.default is None:
+                    self._return(column)
+
+    def _can_match_results(self) -> bool:
+        model = self.model
+        if not self.has_generated_key:
+            return model.has_plain_key or all(type(key.type) in (sa.Uuid, sa.UUID) for key in model.ties)
+        key: Any = model.table.autoincrement_column
+        if len(model.keys) > 1 or key is None or not isinstance(key.type, sa.Integer):
+            return False
+        sequence = key.identity or key.default
+        if sequence is None:
+            return key.server_default is None
+        return isinstance(sequence, (sa.Identity, sa.Sequence)) and (sequence.increment or 1) > 0 and not sequence.cycle
+
+    def _compile_parts(self, values: dict[Any, Any]) -> None:
+        quoting = dialect().identifier_preparer
+        model = self.model
+        if not values:
+            values = {model.ties[0]: sa.literal_column("DEFAULT")}
+        names = ", ".join(map(quoting.format_column, values))
+        returned = ", ".join(quoting.format_column(model.columns[name]) for name in self.returned)
+        self._head = f"INSERT INTO {quoting.format_table(model.table)} ({names}) VALUES "
+        self._row = self._compile(sa.tuple_(*values.values())).sql.decode()
+        self._tail = f" RETURNING {returned}" if returned else ""
+        self.statement = compile_text(
+            self._head + self._row + self._tail, model.table.name, self._limit_plan(Plan.FORCED)
+        )
+
+    @lru_cache(maxsize=64)  # noqa: B019 - the limit bounds the instances that this keeps alive
+    def repeat_row(self, count: int) -> Statement:
+        """Return the statement for several rows, whose parameter values follow each other."""
+        single = self.statement.numbered
+        names = single.values(_ParameterNames())
+        # The parts have psycopg's placeholders and escapes, which are those of the `%` operator.
+        rows = (
+            self._row % {name: f"${number}" for number, name in enumerate(names, 1 + row * len(names))}
+            for row in range(count)
+        )
+        sql = self._head % {} + ", ".join(rows) + self._tail % {}
+        statement = copy(self.statement)
+        statement.numbered = Numbered(sql.encode(), tuple, single.formats * count)
+        statement.is_reused = count <= MAX_PREPARED_ROWS
+        return statement
+
+
+class _ParameterNames(dict[str, str]):
+    """Makes the function that selects a statement's values select their names."""
+
+    def __missing__(self, name: str) -> str:
+        return name
+
+
+class Update(RowStatement):
+    """The UPDATE for a row whose attributes `changed` have new values."""
+
+    def __init__(self, plain: PlainModel, changed: frozenset[str]) -> None:
+        super().__init__(plain)
+        mapper = self.model.mapper
+        self.expired: list[str] = []
+        """The attributes that have to be read again after the UPDATE."""
+        values: dict[Any, Any] = {}
+        for column in self.model.table.c:
+            if column is mapper.version_id_col and mapper.version_id_generator:
+                values[column] = self._generate_version(column)
+            elif self._attributes.get(column) in changed:
+                values[column] = self._assign(column)
+            elif column.onupdate is not None:
+                values[column] = self._apply_default(column, column.onupdate)
+            elif is_fetched(column, self.model) and column in self._attributes:
+                self.expired.append(self._attributes[column])
+            elif column.server_onupdate is not None or column is mapper.version_id_col:
+                self._return(column)
+        conditions = self._find_row(compares_version=mapper.version_id_col is not None)
+        update = sa.update(self.model.table).where(*conditions).values(values)
+        if self.returned:
+            update = update.returning(*(self.model.columns[name] for name in self.returned))
+        # The check of a foreign key is planned separately, and needs the planner settings whenever that happens.
+        has_checks = any(column.foreign_keys for column in values)
+        self.statement = self._compile(update, Plan.FORCED if has_checks else Plan.ONE_ROW)
+
+
+class Delete(RowStatement):
+    """The DELETE for a row."""
+
+    def __init__(self, plain: PlainModel, *, compares_version: bool) -> None:
+        super().__init__(plain)
+        conditions = self._find_row(compares_version=compares_version)
+        self.statement = self._compile(sa.delete(self.model.table).where(*conditions))
+
+
+compile_insert = lru_cache(_MAX_CACHED)(Insert)
+compile_update = lru_cache(_MAX_CACHED)(Update)
+compile_delete = lru_cache(_MAX_CACHED)(Delete)

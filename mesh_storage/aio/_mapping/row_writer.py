@@ -1,0 +1,338 @@
+"""Execute `add`, `put`, `update` and `delete` of plain objects with the statements of a flush, but without its Session.
+
+A method that returns None has written nothing, and leaves the call to `flush_writer.py`.
+"""
+
+from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Sequence
+from contextlib import asynccontextmanager
+from operator import itemgetter
+from typing import Any
+
+from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm.attributes import instance_dict, instance_state
+from sqlalchemy.orm.exc import FlushError, StaleDataError
+
+from mesh_storage._mapping.allowlist import READS
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage._mapping.mutation_tracking import changed_since_read
+from mesh_storage._mapping.table_sql import values_of
+from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
+from mesh_storage._mapping.writes import detached_updates, matching, new_objects
+from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
+from mesh_storage._mapping.writes.rows import (
+    Change,
+    DeleteWrite,
+    Values,
+    Write,
+    bind_inserts,
+    bind_updates,
+    check_results,
+    wrap_conversion_error,
+)
+from mesh_storage._postgres.batches import Batch
+from mesh_storage._postgres.error_translation import translate
+from mesh_storage._postgres.statement import Parameters
+from mesh_storage.aio._mapping.statements import naming_field, translate_error
+from mesh_storage.aio._postgres.fast_path import may_bypass_session, may_write_rows
+from mesh_storage.aio._postgres.pipelines import send_batches
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+from mesh_storage.aio._session.savepoint import savepoint
+from mesh_storage.aio._session.session import session_of
+from mesh_storage.errors import AlreadyExistsError, InvalidInputError, MeshStorageError
+
+type _State = InstanceState[Any]
+
+
+def find_row_writer[M](transaction: AsyncTransaction, model: ModelInfo[M]) -> AsyncRowWriter[M] | None:
+    """Return the writer for one call, unless a listener, the model or the session's other changes need a flush."""
+    transaction.options.check_writable()
+    plain = find_plain_model(model)
+    if plain is None or transaction.failure is not None or not may_write_rows(transaction, model):
+        return None
+    if transaction.session is not None and session_of(transaction).flusher.is_busy():
+        return None
+    return AsyncRowWriter(transaction, plain)
+
+
+class AsyncRowWriter[M]:
+    """Writes the objects of one call."""
+
+    def __init__(self, transaction: AsyncTransaction, plain: PlainModel) -> None:
+        transaction.require_transaction()
+        self._transaction = transaction
+        self._plain = plain
+        self._model: ModelInfo[M] = plain.model
+        self._preparer = preparer_of(plain.model)
+
+    async def add(self, entities: list[M]) -> list[M] | None:
+        states = [*map(instance_state, entities)]
+        rows = [*map(instance_dict, entities)]
+        if not self._admit(entities, states, rows) or (writes := self._bind_inserts(rows)) is None:
+            return None
+        omitted = [*map(self._preparer.list_omitted, entities)]
+        await self._execute(writes, rows)
+        self._transaction.objects.note_written(states, inserted=states)
+        self._fill(writes)
+        new_objects.complete(self._model, states, rows)
+        for state, names in zip(states, omitted, strict=True):
+            record_omitted(state, names)
+        if self._has_session():
+            session_of(self._transaction).session_rows.adopt(self._model, entities)
+        return entities
+
+    async def put(self, entities: list[M], by: Names) -> list[M] | None:
+        model = self._model
+        states = [*map(instance_state, entities)]
+        given = [*map(instance_dict, entities)]
+        if not self._admit(entities, states, given) or not matching.can_match(self._plain, by, given):
+            return None
+        keys = matching.encode_keys(model, by, given)
+        order = matching.describe_keys(model, by, keys)
+        if len({*order}) < len(order):
+            return None
+        is_first_statement = not self._has_session() and self._transaction.is_idle()
+        stored = await self._search(by, keys, given, locks=False)
+        if stored is None or self._holds_any(stored.values()):
+            return None
+        put = matching.Put(self._plain, entities, stored, order)
+        if (inserts := self._bind_inserts(put.list_new_rows())) is None or not put.has_valid_json():
+            return None
+        try:
+            async with self._undoing(is_needed=bool(inserts), is_first_statement=is_first_statement):
+                await self._insert_absent(inserts, given)
+                await self._replace_stored(put, given)
+        except _LostRaceError:
+            return None
+        except MeshStorageError as error:
+            if all(write.is_complete for write in inserts):  # Only a failed INSERT lets the caller continue.
+                self._transaction.fail(error)
+            raise
+        return self._finish_put(put, entities, states)
+
+    async def update(self, entity: M) -> M | None:
+        """Write the changes of a detached object in a direct call."""
+        model = self._model
+        preparer = self._preparer
+        state = instance_state(entity)
+        if self._has_session() or not detached_updates.is_plain(self._plain, state):
+            return None
+        omitted = preparer.list_omitted(entity)
+        self._transaction.objects.scopes.admit(state)  # This also flags the changes in place.
+        if (changed := self._plain.list_changed(state)) is None:
+            return None
+        key = state.identity or ()
+        preparer.check_assigned(entity)
+        preparer.check_required(entity)
+        rows = model.read(await self._transaction.fetch_all(*model.find_for_write.bound(model.key(key))))
+        if not rows:
+            raise model.not_found(key)
+        row = dict(zip(model.columns, rows[0], strict=True))
+        preparer.check_version(preparer.find_expected_version(entity), row)
+        if self._plain.columns.version is None and not changed.issuperset(detached_updates.list_differing(state, row)):
+            return None  # Another client has changed the row, so the object has to be read again.
+        if changed:
+            writes = self._bind(bind_updates, [Change(key, state.dict, changed)])
+            await self._execute(writes, [state.dict])
+            self._fill(writes)
+        detached_updates.complete(model, state)
+        record_omitted(state, omitted)
+        return entity
+
+    async def delete(self, key: Sequence[Any], parameters: Parameters, given: M | None) -> bool | None:
+        """Delete a row, and return whether it existed. `given` is the caller's object, whose version is compared."""
+        transaction = self._transaction
+        model = self._model
+        plain = self._plain
+        held = self._find_held(key, given)
+        states = [instance_state(entity) for entity in (held, given) if entity is not None]
+        if not plain.deletes_alone(None) or not all(map(self._is_deleted_alone, states)):
+            return None
+        if not may_bypass_session(transaction, model, READS) or (held is None and self._may_hold_other_form()):
+            return None
+        version = None if given is None else plain.columns.version
+        expected = {} if version is None else {version: vars(given)[version]}
+        query, parameters = model.find_locked(True).bound(parameters)
+        lock = Batch(query, [query.numbered.values(parameters)])
+        deletion = DeleteWrite(plain, [Change(tuple(key), expected)], compares_version=version is not None)
+        # A DELETE without a row still fires statement-level triggers. The row of a held object is rarely gone.
+        await self._send([lock] if held is None else [lock, deletion])
+        rows = model.read(lock.results[0])
+        if not deletion.row_count:
+            if not rows:
+                return False
+            if version is not None and rows[0][[*model.columns].index(version)] != expected[version]:
+                return None
+            if held is None:
+                await self._send([deletion])
+            self._check([deletion])
+        if held is not None:
+            session_of(transaction).session_rows.note_deleted(model, held, rows)
+        return True
+
+    def _admit(self, entities: list[M], states: list[_State], rows: list[Values]) -> bool:
+        if not new_objects.are_constructed(self._model, states, rows):
+            return False
+        self._preparer.unset_omitted(entities)
+        return new_objects.are_valid(self._plain, rows)
+
+    def _bind_inserts(self, rows: list[Values]) -> list[Write] | None:
+        try:
+            return self._bind(bind_inserts, rows)
+        except InvalidInputError as error:
+            if self._transaction.failure is error:
+                raise
+            return None  # A JSON value is invalid.
+
+    def _bind[T](self, bind: Callable[[PlainModel, list[T]], Sequence[Write]], rows: list[T]) -> list[Write]:
+        """Return the writes. As in a flush, the error of a default or a column type fails the transaction."""
+        try:
+            return [*bind(self._plain, rows)] if rows else []
+        except InvalidInputError:
+            raise
+        except Exception as error:  # noqa: BLE001 - it is the cause of the new error
+            cause = wrap_conversion_error(error)
+            raise self._transaction.fail(translate(cause)) from cause
+
+    async def _send(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
+        """Execute statements. If the server rejects a value of the rows, the error names its attribute."""
+        if (error := await send_batches(self._transaction, batches)) is not None:
+            with naming_field(self._transaction, self._model, rows):
+                raise await self._transaction.note_failure(error, self._model.write_footprint) from error
+
+    async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
+        await self._send(writes, rows)
+        self._check(writes)
+
+    def _check(self, writes: Sequence[Write]) -> None:
+        try:
+            check_results(writes)
+        except (FlushError, StaleDataError) as error:
+            failure = translate_error(self._transaction, self._model.write_footprint, error, has_written=False)
+            assert isinstance(failure, MeshStorageError), "both errors have a translation"
+            raise self._transaction.fail(failure) from error
+
+    def _fill(self, writes: Sequence[Write]) -> None:
+        try:
+            for write in writes:
+                write.fill()
+        except Exception as error:  # A column type has rejected a returned value. The row must not be committed.
+            self._transaction.fail(translate(error))
+            raise
+
+    async def _search(
+        self, names: Names, keys: list[list[Any]], given: list[Values], *, locks: bool
+    ) -> dict[int, Values] | None:
+        """Return the stored rows by the positions of their keys, or None if the server finds two keys or rows equal."""
+        model = self._model
+        query, parameters = matching.bind_search(model, names, keys, locks=locks)
+        batch = Batch(query, [query.numbered.values(parameters)])
+        await self._send([batch], given)
+        rows = model.read(batch.results[0])
+        stored = {row[-1] - 1: dict(zip(model.columns, row, strict=False)) for row in rows}
+        return stored if len({*map(itemgetter(*model.keys), stored.values())}) == len(rows) else None
+
+    @asynccontextmanager
+    async def _undoing(self, *, is_needed: bool, is_first_statement: bool) -> AsyncGenerator[None]:
+        """Undo the writes of the block if it raises. A direct call needs no savepoint, because it can start again."""
+        if is_needed and not is_first_statement:
+            async with savepoint(self._transaction, is_callers=False):
+                yield
+            return
+        try:
+            yield
+        except _LostRaceError:
+            if is_needed:
+                await self._transaction.rollback()
+            raise
+
+    async def _insert_absent(self, inserts: list[Write], given: list[Values]) -> None:
+        try:
+            if inserts:
+                await self._execute(inserts, given)
+        except AlreadyExistsError as error:
+            raise _LostRaceError from error
+        self._fill(inserts)
+
+    async def _replace_stored(self, put: matching.Put, given: list[Values]) -> None:
+        """Lock the rows that differ, and write what still differs by then."""
+        model = self._model
+        if not (differing := put.list_differing_rows()):
+            return
+        locked = await self._search(model.keys, matching.encode_keys(model, model.keys, differing), given, locks=True)
+        if locked is None or (changes := put.plan_changes(locked)) is None:
+            raise _LostRaceError
+        if writes := self._bind(bind_updates, changes):
+            await self._execute(writes, given)
+            self._fill(writes)
+
+    def _finish_put(self, put: matching.Put, entities: list[M], states: list[_State]) -> list[M]:
+        """Give the objects their rows. In a unit of work they stay outside the session, which gets copies."""
+        model = self._model
+        objects = self._transaction.objects
+        objects.note_written(states, inserted=() if objects.is_callers else [states[number] for number in put.new])
+        rows = [*map(instance_dict, entities)]
+        for row, result in zip(rows, put.results, strict=True):
+            row.update(result)
+        new_objects.complete(model, states, rows)
+        for state, names in zip(states, put.omitted, strict=True):
+            record_omitted(state, names)
+        if not objects.is_callers:
+            if self._has_session():
+                session_of(self._transaction).session_rows.adopt(model, entities)
+            return entities
+
+        copies = model.build([*zip(*(values_of(name, rows) for name in model.columns), strict=True)])
+        copied_states = [*map(instance_state, copies)]
+        new_objects.copy_mutable_values(model, copied_states)
+        for copied, names in zip(copied_states, put.omitted, strict=True):
+            record_omitted(copied, names)
+        objects.watch_arguments(states)
+        inserted = [copied_states[number] for number in put.new]
+        objects.note_written(inserted, inserted=inserted)
+        session_rows = session_of(self._transaction).session_rows
+        session_rows.adopt(model, copies)
+        session_rows.note_replaced({copied_states[number]: row for number, row in put.stored.items()})
+        return copies
+
+    def _holds_any(self, rows: Collection[Values]) -> bool:
+        """Return whether the session may have an object for one of the rows, which only a flush would keep current."""
+        if not rows or self._transaction.session is None:
+            return False
+        session = session_of(self._transaction)
+        mapper = self._model.mapper
+        if not session.json_tracker.has_loaded(mapper):
+            return False
+        if len(mapper.base_mapper.self_and_descendants) > 1 or self._may_hold_other_form():
+            return True
+        keys = (tuple(row[name] for name in self._model.keys) for row in rows)
+        return any(mapper.identity_key_from_primary_key(key) in session.identity_map for key in keys)
+
+    def _may_hold_other_form(self) -> bool:
+        """Return whether the session may have an object under another form of its key, such as a UUID's text."""
+        if self._model.has_plain_key or self._transaction.session is None:
+            return False
+        return session_of(self._transaction).json_tracker.has_loaded(self._model.mapper)
+
+    def _find_held(self, key: Sequence[Any], given: M | None) -> M | None:
+        if self._transaction.session is None:
+            return None
+        identity = None if given is None else instance_state(given).key
+        identity = identity or self._model.mapper.identity_key_from_primary_key(tuple(key))
+        return session_of(self._transaction).identity_map.get(identity) if isinstance(key[0], Hashable) else None
+
+    def _is_deleted_alone(self, state: _State) -> bool:
+        if state.class_ is not self._model.model or state.key is None or not self._plain.deletes_alone(state):
+            return False
+        session = self._transaction.session
+        if session is None or state.session is not session_of(self._transaction):
+            return not state.modified
+        # The parent of an object that was read before a commit may have changed, which a flush checks.
+        is_outdated = state in session_of(self._transaction).outdated.unverified
+        return not (is_outdated or state.was_deleted or state.expired_attributes or changed_since_read(state))
+
+    def _has_session(self) -> bool:
+        return self._transaction.objects.is_callers or self._transaction.session is not None
+
+
+class _LostRaceError(Exception):
+    """Another transaction has inserted or deleted one of the rows of a `put`, which the flush can try again."""

@@ -1,0 +1,28 @@
+"""Decide whether a transaction may use precompiled SQL for a model, given the listeners that are registered now."""
+
+from typing import Any
+
+from mesh_storage._mapping.allowlist import WRITES, allowlist_of
+from mesh_storage._mapping.model_info import ModelInfo
+from mesh_storage.aio._postgres.transaction import AsyncTransaction
+
+
+def may_bypass_session(transaction: AsyncTransaction, model: ModelInfo[Any], call: str) -> bool:
+    """Return whether no listener or feature needs SQLAlchemy to execute the reads or the writes of a model."""
+    allowlist = allowlist_of(model)
+    sessions = transaction.checkout.pool.sessions
+    session = transaction.session
+    return not (
+        (any(allowlist.by_call[call]) and allowlist.blocks(call, model.mapper))
+        or (any(sessions.by_call[call]) and sessions.blocks(call, model.mapper))
+        or (session is not None and session.is_exposed and any(session.fallback_reasons(call)))
+    )
+
+
+def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any]) -> bool:
+    """Return whether a pipeline may write the rows of a model. It emits no event for its statements."""
+    if transaction.is_waiting:  # A listener of the checkout or of the transaction may add a statement listener.
+        is_observed = any(transaction.pool.listeners.current().by_event.values())
+    else:
+        is_observed = transaction.connection.has_statement_listeners()
+    return not is_observed and may_bypass_session(transaction, model, WRITES)
