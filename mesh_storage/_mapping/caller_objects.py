@@ -7,7 +7,7 @@ from weakref import WeakSet, ref
 from sqlalchemy.orm import InstanceState
 
 from mesh_storage._adapters.sqlalchemy.object_state import Snapshot
-from mesh_storage._mapping.detached_objects import ARGUMENT, DetachedObjects
+from mesh_storage._mapping.detached_objects import DetachedObjects
 from mesh_storage._mapping.entry_edits import JSON_ATTRIBUTES, EntryEdits
 from mesh_storage._mapping.row_loader import Loader
 from mesh_storage._mapping.snapshots import Scopes
@@ -96,19 +96,18 @@ class CallerObjects:
         if issubclass(state.class_, RUNTIME_MODELS):  # They have their own listeners.
             setattr(state.obj(), READER, ref(self))
 
-    def watch_arguments(self, states: Iterable[_State]) -> None:
-        """Let the commit refuse the further edits of objects whose copies have joined the session."""
-        for state in states:
-            self.watch_detached(state, ARGUMENT, is_written=True)
+    def watch_arguments(self, states: Sequence[_State]) -> None:
+        """Like `watch_detached`, for the constructed objects of a `put` whose copies have joined the session."""
+        if self.detached is None:
+            self.detached = DetachedObjects(self.scopes)
+        self.detached.watch_arguments(states)
 
-    def note_written(self, states: Iterable[_State], *, inserted: Iterable[_State]) -> None:
+    def note_constructed(self, states: Sequence[_State], *, are_inserted: bool) -> list[Snapshot]:
         """Let a rollback restore constructed objects. Call this before they receive their keys and other values."""
-        scopes = self.scopes
-        inserted = {*inserted}
-        for state in states:
-            scopes.note_joining(state, is_inserted=state in inserted)
-            if self.detached is not None:
+        if self.detached is not None:
+            for state in states:
                 self.detached.forget(state)
+        return self.scopes.note_constructed(states, are_inserted=are_inserted)
 
     def note_construction(self, state: _State) -> None:
         if self._constructed is None:

@@ -6,8 +6,9 @@ After `uow.nodes.update(node)` with an object from outside, or after `uow.sessio
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from operator import call
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -72,12 +73,24 @@ class DetachedObjects:
             self._scopes.on_savepoint_rollback(partial(self._edited.update, {state: entity}))
         if is_written and state not in self.written:
             self.written.add(state)
-            self._scopes.on_rollback(partial(_discard, self.written, ref(state)))
+            self._scopes.on_rollback(partial(_discard, self.written, [ref(state)]))
         if get_documents(state):
             self.accept_documents([state])
-            self._with_documents[state] = state.obj()
-            if len(self._with_documents) > self._sweep_threshold:
-                self._sweep()
+            self._keep_alive([state])
+
+    def watch_arguments(self, states: Sequence[_State]) -> None:
+        """Like `watch`, for many objects that a `put` has just stored for the first time."""
+        _watchers.update(dict.fromkeys(states, (ref(self), ARGUMENT)))
+        for state in states:
+            state.info[WAS_WATCHED] = True
+        self.written.update(states)
+        self._scopes.on_rollback(partial(_discard, self.written, [*map(ref, states)]))
+        self._keep_alive(filter(get_documents, states))
+
+    def _keep_alive(self, states: Iterable[_State]) -> None:
+        self._with_documents.update((state, state.obj()) for state in states)
+        if len(self._with_documents) > self._sweep_threshold:
+            self._sweep()
 
     def rejoin_on_edit(self, state: _State, rejoin: Callable[[_State], None]) -> None:
         """Try to attach an object again when the caller corrects it."""
@@ -151,6 +164,5 @@ def _fingerprint_changes(state: _State) -> dict[str, bytes]:
     return {name: fingerprint_unchecked(state.dict[name]) for name in changed_since_read(state)}
 
 
-def _discard(states: WeakSet[_State], reference: ref[_State]) -> None:
-    if (state := reference()) is not None:
-        states.discard(state)
+def _discard(states: WeakSet[_State], references: list[ref[_State]]) -> None:
+    states.difference_update(filter(None, map(call, references)))

@@ -22,6 +22,13 @@ get_flush_order: Callable[[Mapper[Any]], str] = attrgetter("_sort_key")
 """Return the text by which a flush sorts models that do not depend on each other."""
 
 
+def list_changes(session: Session) -> tuple[list[Any], list[Any], list[Any]]:
+    """Return the new, dirty and deleted objects. The public properties build a set for each."""
+    deleted = session._deleted
+    dirty = [state.obj() for state in session.identity_map._modified if state not in deleted]
+    return [*session._new.values()], dirty, [*deleted.values()]
+
+
 def list_incoming(mapper: Mapper[Any]) -> list[RelationshipProperty[Any]]:
     """Return the many-to-one relationships of any model that a flush follows when it writes this one."""
     processors: list[Any] = mapper._dependency_processors

@@ -23,6 +23,7 @@ from sqlalchemy.orm import (
 from sqlalchemy.orm.attributes import flag_dirty, get_history, instance_state, set_committed_value
 from sqlalchemy.orm.collections import CollectionAdapter, collection_adapter
 
+from mesh_storage._adapters.sqlalchemy import STATE
 from mesh_storage.errors import InvalidInputError
 
 _State = InstanceState[Any]
@@ -80,45 +81,39 @@ def retire(collection: Any) -> None:
 class Snapshot:
     """An object's values and pending changes."""
 
-    __slots__ = (
-        "_expired",
-        "_key",
-        "_members",
-        "_originals",
-        "_parents",
-        "_queued",
-        "assigned_by_others",
-        "has_joined",
-        "info",
-        "is_edited_by_work",
-        "is_inserted",
-        "values",
-    )
+    # Most snapshots keep these defaults, and a batch takes one for each object.
+    has_joined = False
+    """Whether the object has been passed to a write, or has joined the session."""
+    is_inserted = False
+    is_edited_by_work = False
+    """Whether the thread or task of the transaction has edited the object."""
+    assigned_by_others: Mapping[str, Any] = _NOTHING
+    """The column values that other threads or tasks have assigned since the snapshot."""
+    info: Mapping[Any, Any] = _NOTHING
+    _queued: Mapping[Any, Any] = _NOTHING
+    _members: Mapping[Any, Any] = _NOTHING
 
     def __init__(self, state: _State) -> None:
-        self.has_joined = False
-        """Whether the object has been passed to a write, or has joined the session."""
-        self.is_inserted = False
-        self.is_edited_by_work = False
-        """Whether the thread or task of the transaction has edited the object."""
-        self.assigned_by_others: Mapping[str, Any] = _NOTHING
-        """The column values that other threads or tasks have assigned since the snapshot."""
-        self.info: Mapping[Any, Any] = _NOTHING
         self.values = values = state.dict.copy()
-        del values[state.manager.STATE_ATTR]  # It is the weak key of this snapshot.
+        del values[STATE]  # It is the weak key of this snapshot.
         self._key = state.key
         self._originals = state.committed_state.copy()
         self._expired = (*state.expired_attributes,)
-        own = vars(state)  # Reading these two as attributes would create them.
+        own = vars(state)  # Reading the next two as attributes would create them.
         self._parents = own["parents"].copy() if "parents" in own else _NOTHING
-        self._queued = self._members = _NOTHING
         if queued := own.get("_pending_mutations"):
             self._queued = {name: _copy_queue(queue) for name, queue in queued.items()}
-        for name, is_loadable in _list_collections(state.mapper):
+        for name, is_loadable in _list_collections(state.manager.mapper):
             if is_loadable and name in values:
                 self._members = {**self._members, name: [*collection_adapter(values[name])]}
             elif not is_loadable and name in self._originals:
                 self._originals[name] = _copy_queue(self._originals[name])
+
+    def copy_as_inserted(self) -> Snapshot:
+        """Return the snapshot for a new object that had the same values, and that a write has inserted."""
+        copied = object.__new__(Snapshot)
+        vars(copied).update(vars(self), is_inserted=True, assigned_by_others=_NOTHING)
+        return copied
 
     def revert(self, name: str, member: Any, *, is_removal: bool) -> None:
         """Leave out a change that precedes its event, as with `pop` and in a collection that is never loaded."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Hashable, Iterable, Mapping
 from contextlib import contextmanager
 from functools import cache, partial
+from itertools import product
 from typing import Any
 from weakref import WeakSet
 
@@ -17,7 +18,14 @@ from sqlalchemy import TypeDecorator
 from sqlalchemy.orm import MANYTOONE, NO_VALUE, ONETOMANY, InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import listen_safely, originals_of, parents_of
+from mesh_storage._adapters.sqlalchemy import (
+    group_by_mapper,
+    list_states,
+    list_with_parents,
+    listen_safely,
+    originals_of,
+    parents_of,
+)
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import Loaded, has_other_parent, list_loaded, list_members
@@ -70,27 +78,28 @@ class OutdatedObjects:
         self.read_in_savepoint = None
 
     def note_commit(self) -> None:
-        self.columns = set(map(instance_state, self._session.identity_map.values()))
-        self.relationships = {state for state, _ in list_loaded(self.columns)}
-        self.unverified = dict.fromkeys([*self.columns, *self._list_detached()], _NO_NAMES)
+        """Make all objects outdated. A loop may commit often, so most steps run no Python code for each object."""
+        states = list_states(self._session)
+        self.columns = {*states}
+        self.relationships = {state for state, _ in list_loaded(states)}
+        detached = _list_detached(self.unverified.keys() - self.columns)
+        self.unverified = dict.fromkeys(states + detached, _NO_NAMES)
         self.flagged = {}
         self.opaque = {}
-        for state in self.columns:
+        for state in list_with_parents(states):
             parents_of(state).clear()  # SQLAlchemy would ignore an object's removal from any other parent.
-            for name in _prepare_checks(state.mapper):
+        for mapper, group in group_by_mapper(states, _prepare_checks):
+            for state, name in product(group, _prepare_checks(mapper)):
                 if not isinstance(value := state.dict.get(name), Hashable):
                     self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
 
     def note_rollback(self) -> None:
         """Forget what was read, because the rollback expires all objects of the session."""
-        self.unverified = dict.fromkeys(self._list_detached(), _NO_NAMES)
+        self.unverified = dict.fromkeys(_list_detached(self.unverified), _NO_NAMES)
 
     def note_close(self) -> None:
         """Make a later write compare the objects that closing the session is about to detach."""
         self.unverified.update(dict.fromkeys(map(instance_state, self._session.identity_map.values()), _NO_NAMES))
-
-    def _list_detached(self) -> list[_State]:
-        return [state for state in self.unverified if state.obj() is not None and state.detached]
 
     def add(self, states: Collection[_State], *, needs_check: bool = False) -> None:
         """Include objects from outside, which this transaction has not read."""
@@ -212,15 +221,19 @@ class OutdatedObjects:
         """
         stale = StaleVersions()
         others: set[_State] = set()
-        for state, version in versions.items():
-            for mapper in _list_other_classes(state.mapper):
+        for own, group in group_by_mapper(versions, _list_other_classes):
+            for state, mapper in product(group, _list_other_classes(own)):
                 other = self._session.identity_map.get(mapper.identity_key_from_primary_key(state.identity or ()))
                 if other is not None and (other_state := instance_state(other)) not in versions:
-                    stale.compare(other_state, version, is_outdated=other_state in self.columns)
+                    stale.compare(other_state, versions[state], is_outdated=other_state in self.columns)
                     others.add(other_state)
         if others:
             with self.keeping_versions(stale):
                 self.renew_columns(others)
+
+
+def _list_detached(states: Iterable[_State]) -> list[_State]:
+    return [state for state in states if state.obj() is not None and state.detached]
 
 
 def _has_former_parent(loaded: Loaded) -> bool:

@@ -4,17 +4,23 @@ A block reads a node, another transaction changes it, and the block calls `nodes
 If it also renewed the version, the block's next edit, which it has decided from the first read, would not conflict.
 """
 
+from functools import cache
 from typing import Any
 
-from sqlalchemy.orm import NO_VALUE, InstanceState
+from sqlalchemy.orm import NO_VALUE, InstanceState, Mapper
 from sqlalchemy.orm.attributes import set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import originals_of
 
 
 def name_version(state: InstanceState[Any]) -> str | None:
-    column = state.mapper.version_id_col
-    return None if column is None else state.mapper.get_property_by_column(column).key
+    return _name_version(state.manager.mapper)
+
+
+@cache
+def _name_version(mapper: Mapper[Any]) -> str | None:
+    column = mapper.version_id_col
+    return None if column is None else mapper.get_property_by_column(column).key
 
 
 def get_version(state: InstanceState[Any]) -> Any:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy.orm import NO_VALUE, InstanceState, LoaderCallableStatus
+from sqlalchemy.orm import NO_VALUE, InstanceState, LoaderCallableStatus, Mapper
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
-from mesh_storage._adapters.sqlalchemy import originals_of
+from mesh_storage._adapters.sqlalchemy import group_by_mapper, originals_of
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.mutation_tracking import get_documents, record_documents, restore_value
 from mesh_storage._mapping.related_objects import list_loadable, list_related
@@ -32,6 +32,8 @@ class StoredValues:
         self.is_used = False
         """Whether anything has been recorded. Most blocks only read, and then need none of the weak collections."""
         self._has_flushed = False
+        self._committed: dict[_State, object] = {}
+        """Like `_confirmed`, for the objects that the session had at its last commit."""
 
     @cached_property
     def _confirmed(self) -> WeakKeyDictionary[_State, object]:
@@ -58,14 +60,23 @@ class StoredValues:
         """Begin the next transaction after a commit."""
         vars(self).clear()
         self.is_used = self._has_flushed = False
+        self._committed = {}
+
+    def note_committed_versions(self, states: Collection[_State]) -> None:
+        for mapper, group in group_by_mapper(states, _name_counter):
+            name = _name_counter(mapper) or ""
+            self._committed.update((state, state.dict.get(name)) for state in group)
+            self.is_used = True
 
     def note_written(self, entities: Iterable[Any]) -> None:
         """Remember the stored values of objects that are about to be written or refreshed."""
         self.is_used = self._has_flushed = True
         for state in map(instance_state, entities):
-            values = {**state.dict, **originals_of(state), **_list_former_documents(state)}
-            stored = {name: values[name] for name in values.keys() & state.mapper.column_attrs.keys()}
-            self._before_write[state] = stored | self._before_write.get(state, {})
+            stored = state.dict | originals_of(state) | _list_former_documents(state)
+            for name in stored.keys() - _list_columns(state.manager.mapper):
+                del stored[name]
+            if (earlier := self._before_write.setdefault(state, stored)) is not stored:
+                self._before_write[state] = stored | earlier
 
     def note_former(self, rows: Mapping[_State, dict[str, Any]]) -> None:
         """Remember the rows of objects that have joined the session after a write."""
@@ -115,31 +126,38 @@ class StoredValues:
         self._before_rollback.clear()
 
     def note_version(self, state: _State, *, is_committed: bool) -> None:
-        if (name := _name_counter(state)) and (is_committed or state not in self._confirmed):
-            self._confirmed[state] = state.dict.get(name) if is_committed else None
+        if (name := _name_counter(state.manager.mapper)) and (is_committed or state not in self._confirmed):
+            self._confirmed[state] = state.dict.get(name) if is_committed else self._committed.get(state)
 
     def list_detached(self) -> list[Any]:
         """Return the objects that have left the session with a version that a rollback may undo."""
         return [
             state.obj()
-            for state in {*self._confirmed, *self._before_write}
+            for state in {*self._confirmed, *self._committed, *self._before_write}
             if state.detached and state.obj() is not None
         ]
 
     def void_unconfirmed_versions(self, entities: Iterable[Any]) -> None:
         """Give version 0 to the objects whose version is being rolled back, because another writer may get it next."""
         for state in map(instance_state, entities):
-            if (name := _name_counter(state)) and name in state.dict:
+            if (name := _name_counter(state.mapper)) and name in state.dict:
                 stored = self._before_write.get(state, {})
-                if stored.get(name, originals_of(state).get(name, state.dict[name])) != self._confirmed.get(state):
+                confirmed = self._confirmed.get(state, self._committed.get(state))
+                if stored.get(name, originals_of(state).get(name, state.dict[name])) != confirmed:
                     set_committed_value(state.obj(), name, 0)
                     stored.pop(name, None)
 
 
-def _name_counter(state: _State) -> str | None:
-    if state.mapper.version_id_col is None or not (model := model_of(state.class_)).counts_versions:
+@cache
+def _name_counter(mapper: Mapper[Any]) -> str | None:
+    if mapper.version_id_col is None or not (model := model_of(mapper.class_)).counts_versions:
         return None
     return preparer_of(model).columns.version
+
+
+@cache
+def _list_columns(mapper: Mapper[Any]) -> frozenset[str]:
+    return frozenset(mapper.column_attrs.keys())
 
 
 def _list_former_documents(state: _State) -> dict[str, _FormerDocument]:

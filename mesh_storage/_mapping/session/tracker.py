@@ -44,6 +44,8 @@ _COLLECTION_THRESHOLD = 10_000
 
 Objects in a reference cycle, such as a parent and its children, would otherwise look referenced forever.
 """
+_MIN_SCANNED = 4
+"""Fewer objects are compared faster one by one."""
 _SCALARS = {str, int, float, bool, bytes, type(None), Decimal, UUID, date, datetime}
 _State = InstanceState[Any]
 _get_reference = attrgetter("obj")
@@ -71,6 +73,7 @@ class SessionTracker:
         self._reporting: set[_State] = set()
         """Those of the objects whose values all report their changes to SQLAlchemy."""
         self._notes_until_sweep = _MIN_SWEEP_THRESHOLD
+        self._kept_after_sweep = 0
         self._scan = DocumentScan()
         self._sharing = SharedValues()
         self._compares_all = True
@@ -145,9 +148,9 @@ class SessionTracker:
         """Record an object that a flush has written, and untie its values from those that the caller may reuse."""
         state = instance_state(entity)
         copy_assigned_labels(entity)
-        if state.mapper in self.plain_mappers:
+        if state.manager.mapper in self.plain_mappers:
             return
-        for name in _follow_mutable_attributes(state.mapper):
+        for name in _follow_mutable_attributes(state.manager.mapper):
             if state.dict.get(name) is not None:
                 self._sharing.untie(state, name)
         self.note_key(state)
@@ -164,11 +167,18 @@ class SessionTracker:
             gc.collect()
         entities = _get_objects(states)
         self._kept.update(compress(zip(states, entities, strict=True), map(is_not, entities, repeat(None))))
-        self._reporting.intersection_update(self._kept.keys())
+        self._reporting.intersection_update(self._kept.keys() if self._reporting else ())
+        self._kept_after_sweep = len(self._kept)
         if self._notes_until_sweep < 0 or len(self._kept) < len(states):
             self._sharing.keep_only(self._kept.keys())
             self._notes_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
         return changed
+
+    def find_all_changes(self, *, is_last: bool) -> list[tuple[object, str]]:
+        """Return all in-place changes before a commit. Also sweep, if the block continues and has read more objects."""
+        if len(self._kept) > self._kept_after_sweep and not is_last:
+            return self.sweep()
+        return self._scan_objects(self._kept) if self._kept else []
 
     def find_silent_changes(self) -> list[tuple[object, str]]:
         """Return the in-place changes that no value has reported to SQLAlchemy."""
@@ -179,7 +189,7 @@ class SessionTracker:
         )
 
     def _scan_objects(self, states: Collection[_State]) -> list[tuple[object, str]]:
-        suspects = {*self._scan.list_suspects(states)}
+        suspects = {*(self._scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states)}
         # The scan sees only the values that were read, and an edited object may have been assigned another.
         for state in get_modified(self._session):
             if not originals_of(state).keys().isdisjoint(get_documents(state)):

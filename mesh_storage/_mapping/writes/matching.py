@@ -1,13 +1,15 @@
 """Find and lock the stored rows of a `put` with precompiled queries, and work out what has to change in them."""
 
+import re
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.orm import InstanceState
 
 from mesh_storage._mapping.column_codecs import NUMBER, internal, stored_type
-from mesh_storage._mapping.criteria_cache import Bound, Query
+from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.session.writing import find_differences
 from mesh_storage._mapping.table_sql import values_of
@@ -16,27 +18,43 @@ from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.rows import Change, Values
 from mesh_storage._mapping.writes.statements import is_plain_json
 from mesh_storage._postgres import jsonb
-from mesh_storage._postgres.statement import IDENTITIES, Plan
+from mesh_storage._postgres.statement import IDENTITIES, Statement
 from mesh_storage.errors import InvalidInputError
 
+_ARRAY_PLACEHOLDER = re.compile(rb"(?<!%%)(%%\(%b\d+\))s" % internal("key_").encode())
+"""Matches a parameter that should have the binary format, in which an array is encoded four times as fast."""
 _EXACT_CLASSES = {str, int, bool, bytes}
 
 
 class Put:
     """The rows of one `put`. Its objects stay unchanged, so that a flush can still take over."""
 
-    def __init__(self, plain: PlainModel, entities: list[Any], stored: dict[int, Values], order: list[str]) -> None:
+    def __init__(
+        self,
+        plain: PlainModel,
+        states: list[InstanceState[Any]],
+        given: list[Values],
+        stored: dict[int, Values],
+        order: list[str],
+    ) -> None:
         self._plain = plain
-        preparer = preparer_of(plain.model)
+        self._preparer = preparer = preparer_of(plain.model)
+        self._replaceable = plain.columns.writable - plain.columns.overwritten - {*plain.model.keys}
         self.stored = stored
         """The rows that exist, as they were before the call, by the positions of their objects."""
-        self.omitted = [*map(preparer.list_omitted, entities)]
-        self.new = sorted((number for number in range(len(entities)) if number not in stored), key=order.__getitem__)
+        self.omitted = preparer.list_all_omitted(states, given)
+        self.new = sorted((number for number in range(len(given)) if number not in stored), key=order.__getitem__)
         """The positions of the other objects, in the order in which they are inserted."""
-        self.results = [stored.get(number) or vars(entity).copy() for number, entity in enumerate(entities)]
+        self.results = [stored.get(number) or row.copy() for number, row in enumerate(given)]
         """The values that each object will show."""
-        self._replaced = {number: preparer.replaced_values(entities[number]) for number in stored}
+        self._replaced = {number: self._list_replaced(states[number], given[number]) for number in stored}
         self._changed: dict[int, Values] = {}
+
+    def _list_replaced(self, state: InstanceState[Any], given: Values) -> Values:
+        replaced = {name: value for name, value in given.items() if name in self._replaceable and value is not None}
+        # The dict also has the instance state. A None, a key or a default that a listener has set needs the full rules.
+        is_simple = len(replaced) == len(given) - 1 and "info" not in vars(state)
+        return replaced if is_simple else self._preparer.replaced_values(state.obj())
 
     def list_new_rows(self) -> list[Values]:
         return [self.results[number] for number in self.new]
@@ -89,7 +107,7 @@ def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
         or any(_is_enum(model, name) for name in (*by, *model.keys))
     ):
         return False
-    if any(value is None for name in by for value in values_of(name, rows)):
+    if any(row.get(name) is None for name in by for row in rows):
         return False
     if any(value is not None for name in {*model.keys}.difference(by) for value in values_of(name, rows)):
         return False
@@ -104,7 +122,11 @@ def encode_keys(model: ModelInfo[Any], names: Names, rows: list[Values]) -> list
 
 def describe_keys(model: ModelInfo[Any], names: Names, sent: list[list[Any]]) -> list[str]:
     """Return a text for each key. Equal keys have the same one, and concurrent calls insert in their order."""
-    normalized = (map(model.values[name].canonical, values) for name, values in zip(names, sent, strict=True))
+    codecs = map(model.values.__getitem__, names)
+    normalized = (
+        values if codec.is_sent_unchanged else map(codec.canonical, values)
+        for codec, values in zip(codecs, sent, strict=True)
+    )
     return [*map(repr, map(list, zip(*normalized, strict=True)))]
 
 
@@ -114,7 +136,7 @@ def bind_search(model: ModelInfo[Any], names: Names, sent: list[list[Any]], *, l
     parameters: dict[str, Any] = {IDENTITIES: ()}
     for number, values in enumerate(sent):
         parameters[internal("key", number)] = values[0] if is_single else values
-    return _compile_search(model, names, is_single=is_single, locks=locks).bound(parameters)
+    return _compile_search(model, names, is_single=is_single, locks=locks), parameters
 
 
 def find_changes(model: ModelInfo[Any], replaced: Values, stored: Values) -> Values:
@@ -137,7 +159,7 @@ def _is_enum(model: ModelInfo[Any], name: str) -> bool:
 
 
 @cache
-def _compile_search(model: ModelInfo[Any], names: Names, *, is_single: bool, locks: bool) -> Query:
+def _compile_search(model: ModelInfo[Any], names: Names, *, is_single: bool, locks: bool) -> Statement:
     codecs = [model.values[name] for name in names]
     labels = [internal("key", number) for number in range(len(names))]
     wanted: Sequence[Any]
@@ -154,5 +176,10 @@ def _compile_search(model: ModelInfo[Any], names: Names, *, is_single: bool, loc
         rows = rows.where(model.columns[name] == codec.received(value))
     if locks:  # A fixed order avoids deadlocks.
         rows = rows.order_by(*model.ties).with_for_update(of=model.table, key_share=True)
-    # The planner has to see how many keys there are, so the arrays are ordinary parameters.
-    return model.query(rows, writes=locks, plan=Plan.FORCED)
+    statement = model.query(rows, writes=locks).statement
+    if is_single:
+        return statement
+    # The best plan depends on the numbers of keys and rows, so the server plans each execution.
+    for_arrays = statement.with_sql(_ARRAY_PLACEHOLDER.sub(rb"\1b", statement.sql))
+    for_arrays.writes = locks
+    return for_arrays

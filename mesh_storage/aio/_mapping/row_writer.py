@@ -5,6 +5,7 @@ A method that returns None has written nothing, and leaves the call to `flush_wr
 
 from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from operator import itemgetter
 from typing import Any
 
@@ -69,9 +70,9 @@ class AsyncRowWriter[M]:
         rows = [*map(instance_dict, entities)]
         if not self._admit(entities, states, rows) or (writes := self._bind_inserts(rows)) is None:
             return None
-        omitted = [*map(self._preparer.list_omitted, entities)]
+        omitted = self._preparer.list_all_omitted(states, rows)
         await self._execute(writes, rows)
-        self._transaction.objects.note_written(states, inserted=states)
+        self._transaction.objects.note_constructed(states, are_inserted=True)
         self._fill(writes)
         new_objects.complete(self._model, states, rows)
         for state, names in zip(states, omitted, strict=True):
@@ -94,7 +95,7 @@ class AsyncRowWriter[M]:
         stored = await self._search(by, keys, given, locks=False)
         if stored is None or self._holds_any(stored.values()):
             return None
-        put = matching.Put(self._plain, entities, stored, order)
+        put = matching.Put(self._plain, states, given, stored, order)
         if (inserts := self._bind_inserts(put.list_new_rows())) is None or not put.has_valid_json():
             return None
         try:
@@ -131,7 +132,7 @@ class AsyncRowWriter[M]:
         if self._plain.columns.version is None and not changed.issuperset(detached_updates.list_differing(state, row)):
             return None  # Another client has changed the row, so the object has to be read again.
         if changed:
-            writes = self._bind(bind_updates, [Change(key, state.dict, changed)])
+            writes = self._bind(partial(bind_updates, self._plain, [Change(key, state.dict, changed)]), [state.dict])
             await self._execute(writes, [state.dict])
             self._fill(writes)
         detached_updates.complete(model, state)
@@ -144,8 +145,8 @@ class AsyncRowWriter[M]:
         model = self._model
         plain = self._plain
         held = self._find_held(key, given)
-        states = [instance_state(entity) for entity in (held, given) if entity is not None]
-        if not plain.deletes_alone(None) or not all(map(self._is_deleted_alone, states)):
+        states = {instance_state(entity) for entity in (held, given) if entity is not None}
+        if not (all(map(self._is_deleted_alone, states)) if states else plain.deletes_alone(None)):
             return None
         if not may_bypass_session(transaction, model, READS) or (held is None and self._may_hold_other_form()):
             return None
@@ -175,22 +176,23 @@ class AsyncRowWriter[M]:
         self._preparer.unset_omitted(entities)
         return new_objects.are_valid(self._plain, rows)
 
-    def _bind_inserts(self, rows: list[Values]) -> list[Write] | None:
+    def _bind_inserts(self, rows: list[Values]) -> Sequence[Write] | None:
         try:
-            return self._bind(bind_inserts, rows)
+            return self._bind(partial(bind_inserts, self._plain, rows), rows) if rows else []
         except InvalidInputError as error:
             if self._transaction.failure is error:
                 raise
             return None  # A JSON value is invalid.
 
-    def _bind[T](self, bind: Callable[[PlainModel, list[T]], Sequence[Write]], rows: list[T]) -> list[Write]:
+    def _bind(self, bind: Callable[[], Sequence[Write]], rows: list[Values]) -> Sequence[Write]:
         """Return the writes. As in a flush, the error of a default or a column type fails the transaction."""
         try:
-            return [*bind(self._plain, rows)] if rows else []
+            return bind()
         except InvalidInputError:
             raise
         except Exception as error:  # noqa: BLE001 - it is the cause of the new error
             cause = wrap_conversion_error(error)
+        with naming_field(self._transaction, self._model, rows):
             raise self._transaction.fail(translate(cause)) from cause
 
     async def _send(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
@@ -245,7 +247,7 @@ class AsyncRowWriter[M]:
                 await self._transaction.rollback()
             raise
 
-    async def _insert_absent(self, inserts: list[Write], given: list[Values]) -> None:
+    async def _insert_absent(self, inserts: Sequence[Write], given: list[Values]) -> None:
         try:
             if inserts:
                 await self._execute(inserts, given)
@@ -261,7 +263,7 @@ class AsyncRowWriter[M]:
         locked = await self._search(model.keys, matching.encode_keys(model, model.keys, differing), given, locks=True)
         if locked is None or (changes := put.plan_changes(locked)) is None:
             raise _LostRaceError
-        if writes := self._bind(bind_updates, changes):
+        if writes := self._bind(partial(bind_updates, self._plain, changes), given):
             await self._execute(writes, given)
             self._fill(writes)
 
@@ -269,7 +271,9 @@ class AsyncRowWriter[M]:
         """Give the objects their rows. In a unit of work they stay outside the session, which gets copies."""
         model = self._model
         objects = self._transaction.objects
-        objects.note_written(states, inserted=() if objects.is_callers else [states[number] for number in put.new])
+        if not objects.is_callers:
+            objects.note_constructed([states[number] for number in put.new], are_inserted=True)
+        snapshots = objects.note_constructed(states, are_inserted=False)
         rows = [*map(instance_dict, entities)]
         for row, result in zip(rows, put.results, strict=True):
             row.update(result)
@@ -287,8 +291,7 @@ class AsyncRowWriter[M]:
         for copied, names in zip(copied_states, put.omitted, strict=True):
             record_omitted(copied, names)
         objects.watch_arguments(states)
-        inserted = [copied_states[number] for number in put.new]
-        objects.note_written(inserted, inserted=inserted)
+        objects.scopes.note_inserted_copies((copied_states[number], snapshots[number]) for number in put.new)
         session_rows = session_of(self._transaction).session_rows
         session_rows.adopt(model, copies)
         session_rows.note_replaced({copied_states[number]: row for number, row in put.stored.items()})

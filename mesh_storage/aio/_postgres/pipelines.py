@@ -47,7 +47,8 @@ async def send_batches(transaction: AsyncTransaction, batches: Sequence[Batch]) 
     """
     transaction.require_transaction()
     for batch in batches:
-        transaction.notifications.add_write(batch.statement)
+        if batch.statement.writes:
+            transaction.notifications.add_write(batch.statement)
     return await transaction.perform(_send_batches, transaction, batches)
 
 

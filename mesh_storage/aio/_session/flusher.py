@@ -16,7 +16,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
 from mesh_storage._adapters.sqlalchemy import events_of, is_clean, originals_of
-from mesh_storage._adapters.sqlalchemy.flush import abort_flush
+from mesh_storage._adapters.sqlalchemy.flush import abort_flush, list_changes
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.session.conflicts import check_assigned_versions, check_flush
 from mesh_storage._mapping.session.outdated import OutdatedObjects
@@ -101,11 +101,11 @@ class AsyncFlusher:
         session = self._session
         if session.in_nested_transaction():
             check_awaited()  # The flush would fail, and SQLAlchemy would forget the savepoint without rolling it back.
-        changed = [*session.dirty]
-        deleted = [*session.deleted]
-        self._record_changes([*session.new], changed, deleted)
+        new, changed, deleted = list_changes(session)
+        self._record_changes(new, changed, deleted)
         versions = {state: get_version(state) for state in map(instance_state, changed)}
-        compared = frozenset((state.key, get_version(state)) for state in map(instance_state, chain(changed, deleted)))
+        compared = [(state.key, version) for state, version in versions.items()]
+        compared += [(state.key, get_version(state)) for state in map(instance_state, deleted)]
         was_flushing = self._outdated.set_flushing(True)
         autoflush, session.autoflush = session.autoflush, False  # A listener may call a repository.
         has_listeners = bool(events_of(session).before_flush)
@@ -114,13 +114,13 @@ class AsyncFlusher:
         try:
             self._flushed = changed  # An equal assignment replaces a JSON value too.
             if not has_listeners:
-                self._check(changed, deleted)
+                self._check(new, changed, deleted)
             self._inherited.flush(objects)
             for entity in self._flushed:
                 self._tracker.note_written(entity)
             self._outdated.renew_other_classes(versions)
         except BaseException as error:
-            failure = StaleVersionError(str(error), compared) if isinstance(error, StaleDataError) else error
+            failure = StaleVersionError(str(error), frozenset(compared)) if isinstance(error, StaleDataError) else error
             self._note_failed_flush(failure)
             if failure is error:
                 raise
@@ -144,9 +144,11 @@ class AsyncFlusher:
         if (plan := plan_flush(session, partial(may_write_rows, transaction))) is None:
             return False
         try:
+            if session.in_nested_transaction() and transaction.session and transaction.session.is_exposed:
+                session.connection()  # This sends SQLAlchemy's own SAVEPOINT, to which closing the session rolls back.
             stages = plan.bind_stages()
             while writes := _bind_next(stages):
-                call_back(self._send(writes))
+                call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
             plan.finish()
         except BaseException:
             abort_flush(session)
@@ -190,11 +192,11 @@ class AsyncFlusher:
 
     def _check_after_listeners(self, *_: object) -> None:
         flag_all(self._tracker.changed_in_place(self._session.dirty))
-        self._check([*self._session.dirty], [*self._session.deleted])
+        self._check(*list_changes(self._session))
 
-    def _check(self, changed: list[Any], deleted: list[Any]) -> None:
+    def _check(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
         outdated = self._outdated
-        for entity in chain(self._session.new, changed):
+        for entity in chain(new, changed):
             preparer_of(model_of(entity.__class__)).check_assigned(entity, in_flush=True)
         check_assigned_versions(self._session, outdated, chain(changed, deleted))
         if outdated.columns or outdated.relationships or outdated.unverified:

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import autobegin, events_of, expunge_alone, mark_prepared, parents_of
+from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import drop_contradicted
 from mesh_storage._mapping.session.outdated import OutdatedObjects
@@ -73,7 +74,7 @@ class AsyncSessionLifecycle:
         """Release the caller's open savepoints, call the `before_commit` listeners and flush, in SQLAlchemy's order."""
         if self._is_prepared or fail_if_inactive(self._session, self._transaction):
             return
-        flag_all(self._tracker.sweep())
+        flag_all(self._tracker.find_all_changes(is_last=self._transaction.commits.is_last))
         self._transaction.objects.check_edits()
         while (nested := self._session.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
@@ -84,8 +85,11 @@ class AsyncSessionLifecycle:
             self._session.flush()  # A listener may have changed JSON in place.
             self._transaction.objects.check_edits()
         if self._flusher.has_pending_changes():
-            with self._tracker.flushing_only(()):
-                self._session.flush()
+            if self._is_private():  # No code of the application has run since the comparison above.
+                self._flusher.flush_changes(None)
+            else:
+                with self._tracker.flushing_only(()):
+                    self._session.flush()
             self._flusher.flush_until_clean()
         self._nested.load_expired()
         if self._transaction.connection.has_written:
@@ -102,8 +106,10 @@ class AsyncSessionLifecycle:
         self._stored.forget()
         if not is_last:
             self._outdated.note_commit()
-            for state in self._outdated.columns:
-                self._rows.confirm_version(state)
+            self._stored.note_committed_versions(self._outdated.columns)
+        elif self._is_private() and (ended := self._session.get_transaction()) is not None:
+            ended.close()  # No listener waits for the commit, which would only run SQLAlchemy's state machine.
+            return
         self._is_following_commit = True
         try:
             self._inherited.commit()
@@ -112,6 +118,12 @@ class AsyncSessionLifecycle:
             raise
         finally:
             self._is_following_commit = False
+
+    def _is_private(self) -> bool:
+        """Return whether only repositories have used the session, and its class has no listener or override."""
+        transaction = self._transaction
+        is_exposed = transaction.session is not None and transaction.session.is_exposed
+        return not is_exposed and not any(transaction.pool.sessions.by_call[WRITES])
 
     def note_commit(self) -> None:
         """Refuse a commit of the session's own transaction object, which would not reach the server."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
-from mesh_storage._adapters.sqlalchemy import events_of, parents_of
+from mesh_storage._adapters.sqlalchemy import events_of, list_states, parents_of
 from mesh_storage._mapping.detached_objects import CLOSED
 from mesh_storage._mapping.related_objects import Loaded, list_loaded
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
@@ -155,8 +156,8 @@ class AsyncNestedTransactions:
 
     def load_expired(self) -> None:
         """Load what a flush or a rollback has expired, so that it can be read under asyncio and after the block."""
-        states = map(instance_state, self._session.identity_map.values())
-        if expired := [state.obj() for state in states if state.expired_attributes and _list_expired(state)]:
+        states = filter(attrgetter("expired_attributes"), list_states(self._session))
+        if expired := [entity for state in states if _list_expired(state) and (entity := state.obj()) is not None]:
             reload_columns(self._session, expired, _list_expired)
         loaded, self.to_reload = self.to_reload, {}
         if loaded:
