@@ -10,6 +10,7 @@ from concurrent import futures
 from datetime import timedelta
 from functools import partial
 from itertools import starmap
+from types import FunctionType
 from typing import TypeAlias
 
 from mesh_storage.errors import InvalidInputError
@@ -65,6 +66,7 @@ def flag_error(field: str, value: object) -> InvalidInputError:
 # An application may import the types of its annotations under `TYPE_CHECKING`.
 read_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
+_SPECIAL_FLAGS = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _LAZY = (Generator, AsyncGenerator, map, filter, starmap)
 """Lazy result types, which do no work until they are iterated."""
 
@@ -120,7 +122,9 @@ def check_done(field: str, result: object) -> None:
 
 
 def is_function(kind: Callable[[object], bool], function: object) -> bool:
-    """Return whether `function` satisfies the predicate `kind`, looking through partials and `__call__` methods."""
+    """Test for a coroutine or generator function with `kind`, looking through partials and `__call__` methods."""
+    if isinstance(function, FunctionType) and not vars(function) and not function.__code__.co_flags & _SPECIAL_FLAGS:
+        return False  # `run` asks three times for each call, and `inspect` takes 5 µs each time.
     while not kind(function):
         if isinstance(function, partial):
             function = function.func

@@ -9,7 +9,8 @@ from collections.abc import Callable, Collection, Iterable
 from operator import attrgetter
 from typing import Any
 
-from sqlalchemy.orm import InstanceState, Mapper, RelationshipProperty, Session
+from sqlalchemy.orm import MANYTOONE, InstanceState, Mapper, PassiveFlag, RelationshipProperty, Session
+from sqlalchemy.orm.attributes import get_history
 
 type _State = InstanceState[Any]
 
@@ -44,12 +45,21 @@ def mark_flushed(session: Session, *, new: Iterable[_State], edited: list[_State
     """Reset the histories of written objects, and let a rollback restore them."""
     session._autobegin_t()
     if deleted:
+        for state in deleted:
+            _load_known_parents(state)
         session._remove_newly_deleted(deleted)
     if edited:  # `_register_persistent` would also look for changed primary keys, which takes twice as long.
         InstanceState._commit_all_states([(state, state.dict) for state in edited], session.identity_map)
         session._register_altered(edited)
     if inserted := {*new}:
         session._register_persistent(inserted)
+
+
+def _load_known_parents(state: _State) -> None:
+    """Give a deleted object those of its parents that the session has, as a flush does."""
+    for link in state.manager.mapper.relationships:
+        if link.direction is MANYTOONE and not (link.viewonly or link.passive_deletes or link.key in state.dict):
+            get_history(state.obj(), link.key, PassiveFlag.PASSIVE_NO_FETCH | PassiveFlag.NO_RAISE)
 
 
 def abort_flush(session: Session) -> None:

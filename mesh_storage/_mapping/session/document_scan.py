@@ -19,9 +19,6 @@ _GROUP_SIZE = 64
 _MAX_KEPT_BYTES = 2**18
 _LIST_HEADER_BYTES = len(marshal.dumps([], 2))
 
-type _Document = tuple[Any, bytes]
-"""A value, and the fingerprint of its last read or write."""
-
 _get_info = attrgetter("info")
 
 
@@ -29,38 +26,37 @@ class DocumentScan:
     """Scans the objects of one Session. It gets faster if they come in the same order each time."""
 
     def __init__(self) -> None:
-        self._unchanged: dict[int, bytes] = {}
-        """For each group that has been scanned, its serialized documents when they were last found unchanged."""
+        self._unchanged: dict[int, tuple[bytes, tuple[bytes, ...]]] = {}
+        """The serialized values of each group when they were last found unchanged, and their fingerprints."""
 
     def list_suspects(self, states: Collection[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
         """Yield the objects of the groups in which a value may no longer match its fingerprint."""
         for number, group in enumerate(batched(states, _GROUP_SIZE, strict=False)):
-            recorded: Iterator[Any] = map(dict[str, Any].get, map(_get_info, group), repeat(STORED_DOCUMENTS))
-            documents = [*chain.from_iterable(map(dict.values, filter(None, recorded)))]
-            if documents and not self._is_unchanged(number, documents):
+            recorded: Iterator[Any] = map(dict.get, map(_get_info, group), repeat(STORED_DOCUMENTS))
+            documents: list[tuple[Any, bytes]] = [*chain.from_iterable(map(dict.values, filter(None, recorded)))]
+            if documents and not self._is_unchanged(number, *zip(*documents, strict=True)):
                 yield from group
 
-    def _is_unchanged(self, number: int, documents: list[_Document]) -> bool:
+    def _is_unchanged(self, number: int, values: tuple[Any, ...], fingerprints: tuple[bytes, ...]) -> bool:
         if number not in self._unchanged:  # Most blocks scan only once, at their commit.
-            self._unchanged[number] = b""
-            return _match_fingerprints(documents)
+            self._unchanged[number] = b"", ()
+            return _match_fingerprints(values, fingerprints)
         try:
-            # This format refers back to a repeated object. It therefore takes half the time of the other comparison,
-            # and needs no check of the size. Equal values may give different bytes, but different values never match.
-            serialized = marshal.dumps(documents, 4)
+            # This format refers back to a repeated object. It therefore takes a third of the time of the other
+            # comparison, and needs no check of the size. Equal values may give different bytes, but not vice versa.
+            serialized = marshal.dumps(values, 4)
         except ValueError:  # A value has a class that is not built in.
             return False
-        if serialized == self._unchanged[number]:
+        if (serialized, fingerprints) == self._unchanged[number]:
             return True
-        if not _match_fingerprints(documents):
+        if not _match_fingerprints(values, fingerprints):
             return False
         if len(serialized) <= _MAX_KEPT_BYTES:
-            self._unchanged[number] = serialized
+            self._unchanged[number] = serialized, fingerprints
         return True
 
 
-def _match_fingerprints(documents: list[_Document]) -> bool:
-    values, fingerprints = zip(*documents, strict=True)
+def _match_fingerprints(values: tuple[Any, ...], fingerprints: tuple[bytes, ...]) -> bool:
     if not is_small_builtin(values):  # A value that contains one list many times could take terabytes to serialize.
         return False
     try:

@@ -24,14 +24,14 @@ from mesh_storage._adapters.sqlalchemy.mutable import MUTABLE_MODULE
 from mesh_storage._mapping.column_codecs import stored_type
 from mesh_storage._mapping.criteria_cache import cached
 from mesh_storage._mapping.model_info import model_of
-from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, record_documents
+from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, is_own, record_documents
 from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns
 from mesh_storage._mapping.session.document_scan import DocumentScan
 from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
 from mesh_storage._mapping.session.shared_values import SharedValues
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
-from mesh_storage.models.inspection import is_labels
+from mesh_storage.models.inspection import LABELS, is_labels
 from mesh_storage.models.labels import copy_assigned_labels
 
 _MIN_SWEEP_THRESHOLD = 1000
@@ -47,6 +47,7 @@ Objects in a reference cycle, such as a parent and its children, would otherwise
 _MIN_SCANNED = 4
 """Fewer objects are compared faster one by one."""
 _SCALARS = {str, int, float, bool, bytes, type(None), Decimal, UUID, date, datetime}
+_NO_OP = nullcontext()
 _State = InstanceState[Any]
 _get_reference = attrgetter("obj")
 
@@ -122,6 +123,13 @@ class SessionTracker:
             self.sweep(collects=len(self._kept) - added > _COLLECTION_THRESHOLD)
         else:  # The caller is about to receive all of these objects, so none could be released.
             self._notes_until_sweep = added
+
+    def has_new_values(self, entity: object) -> bool:
+        """Return whether a flush that is about to end has written a JSON value, an array or labels of an object."""
+        state = instance_state(entity)
+        originals = originals_of(state)
+        names = _follow_mutable_attributes(state.manager.mapper)
+        return LABELS in originals or any(name in originals or not is_own(state, name) for name in names)
 
     def note_key(self, state: _State) -> None:
         """Record the key that the caller has given an object, which the server may return in another form."""
@@ -210,7 +218,9 @@ class SessionTracker:
                 # then assigned, SQLAlchemy sees no change.
                 if name not in values or (values[name] is not value and name not in originals_of(state)):
                     continue
-                if differs(value, stored, state.mapper.columns[name].type) or _has_other_types(values[name], value):
+                if differs(value, stored, state.manager.mapper.columns[name].type) or _has_other_types(
+                    values[name], value
+                ):
                     yield entity, name
 
     def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
@@ -241,13 +251,18 @@ class SessionTracker:
         """Check JSON values for in-place changes only if the next query may depend on them."""
         query, self._next_query = self._next_query, None
         if not self.has_documents:
-            return nullcontext()
+            return _NO_OP
         return self.flushing_only(self.changed_ahead_of_query(query) if query and self._session.autoflush else ())
 
-    @contextmanager
-    def flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> Generator[None]:
+    def flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> AbstractContextManager[None]:
         """During this block, flush only the given in-place JSON changes instead of checking every object."""
+        if not self.has_documents:
+            return _NO_OP
         flag_all(changed_json)
+        return self._comparing_only_edited()
+
+    @contextmanager
+    def _comparing_only_edited(self) -> Generator[None]:
         compared_all, self._compares_all = self._compares_all, False
         try:
             yield

@@ -66,9 +66,11 @@ class FlushPlan:
             self._add_new(state)
         for state in self._deleted:
             self._add_deleted(state)
-        for changes in self._by_mapper.values():
-            self._check_keys(changes)
-        self._ordered = self._sort_models()
+        self._ordered = [*self._by_mapper.values()]
+        if self._new or len(self._edited) + len(self._deleted) > 1:
+            for changes in self._ordered:
+                self._check_keys(changes)
+            self._ordered = self._sort_models()
 
     def bind_stages(self) -> Iterator[list[Write]]:
         """Yield the writes that can travel together. The caller must execute and fill each list before the next."""
@@ -102,12 +104,12 @@ class FlushPlan:
                     self._session.expire(entities[id(row)], write.expired)
 
     def _find_changes(self, state: _State) -> _ModelChanges:
-        changes = self._by_mapper.get(state.mapper)
+        changes = self._by_mapper.get(state.manager.mapper)
         if changes is None:
             model = model_of(state.class_)
             if not self._is_allowed(model) or (plain := find_plain_model(model)) is None:
                 raise _NotPlainError
-            changes = self._by_mapper[state.mapper] = _ModelChanges(plain)
+            changes = self._by_mapper[model.mapper] = _ModelChanges(plain)
         if "parents" in vars(state) and False in state.parents.values():  # The flush may delete it as an orphan.
             raise _NotPlainError
         return changes

@@ -39,6 +39,17 @@ class PlainModel:
             if column not in referenced
         }
         self.generated_keys = {name for name in model.keys if _is_generated(model.columns[name])}
+        self.required = self.columns.required.union(model.keys) - self.generated_keys
+        self.storing_none = self.columns.json_nulls
+        """The attributes whose type stores None as a value, as JSON does. For the others, it stands for the default."""
+        dataclass_defaults = list_dataclass_defaults(mapper)
+        self.defaulted = [
+            name
+            for name, column in model.columns.items()
+            if _is_generated(column) or column.primary_key or column in dataclass_defaults or name in self.storing_none
+        ]
+        """The attributes that an INSERT sends only if they have a value."""
+        self._always_inserted = frozenset(model.columns).difference(self.defaulted)
         self.has_fetched_columns = any(is_fetched(column, model) for column in model.columns.values())
         self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
         self._follows_deletions = any(map(_follows_deletion, self.links.values()))
@@ -52,6 +63,11 @@ class PlainModel:
             return True
         is_relinked = not self.links.keys().isdisjoint(originals_of(state))
         return not is_relinked and self._children.isdisjoint(state.dict) and self.knows_version(state)
+
+    def list_inserted(self, row: dict[str, Any]) -> frozenset[str]:
+        """Return the attributes whose values the INSERT of a new object sends."""
+        given = [name for name in self.defaulted if row.get(name) is not None]
+        return self._always_inserted.union(given, self.storing_none.intersection(row))
 
     def list_changed(self, state: InstanceState[Any]) -> frozenset[str] | None:
         """Return the columns that a flush would update, or None if it has to do more for this stored object."""
@@ -131,8 +147,9 @@ def _is_plain_default(default: Any) -> bool:
     return not any(part.required or part.callable or part.expanding or part.literal_execute for part in parameters)
 
 
-def _is_generated(key: sa.Column[Any]) -> bool:
-    return key.default is not None or key.server_default is not None or key is key.table.autoincrement_column
+def _is_generated(column: sa.Column[Any]) -> bool:
+    has_default = column.default is not None or column.server_default is not None
+    return has_default or column is column.table.autoincrement_column
 
 
 def _follows_deletion(link: RelationshipProperty[Any]) -> bool:

@@ -42,14 +42,13 @@ def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
     model = plain.model
     columns = plain.columns
     given = set[str]().union(*rows) & model.columns.keys()
-    required = columns.required.union(model.keys) - plain.generated_keys
-    if not (required <= given and columns.fixed.isdisjoint(given)):
+    if not (plain.required <= given and columns.fixed.isdisjoint(given)):
         return False
     for name in given:
         values = values_of(name, rows)
         kinds = {*map(type, values)}
         if NoneType in kinds:
-            if name in required:
+            if name in plain.required:
                 return False
             values = [value for value in values if value is not None]
         if _needs_conversion(plain, name, kinds):

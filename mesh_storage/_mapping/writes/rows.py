@@ -4,19 +4,19 @@ A row is a dict from attribute names to values, usually an object's `__dict__`. 
 """
 
 import warnings
-from collections.abc import Iterator, Sequence
-from functools import lru_cache
-from itertools import batched, chain, groupby, repeat
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby, repeat
 from operator import is_not, itemgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
 import psycopg
+from sqlalchemy import Uuid
 from sqlalchemy.exc import DBAPIError, SAWarning
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
-from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults
 from mesh_storage._adapters.sqlalchemy.shared_defaults import copy_default
+from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.table_sql import values_of
 from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.statements import (
@@ -83,6 +83,8 @@ class Write(Batch):
 
     def _fill_returned(self, rows: Sequence[Values], results: Sequence[Row]) -> None:
         for position, (name, read) in enumerate(self._compiled.returned.items()):
+            if name in self._compiled.matched_keys:  # An object keeps its key in the form in which the caller gave it.
+                continue
             values = map(itemgetter(position), results)
             for row, value in zip(rows, values if read is None else map(read, values), strict=True):
                 row[name] = value
@@ -114,14 +116,6 @@ class InsertWrite(Write):
             stored = [(row, results[0]) for row, results in zip(self.rows, self.results, strict=True) if results]
             self._fill_returned([row for row, _ in stored], [result for _, result in stored])
 
-    def _fill_returned(self, rows: Sequence[Values], results: Sequence[Row]) -> None:
-        keys = () if self._insert.has_generated_key else self._insert.model.keys
-        given = {name: values_of(name, [*rows]) for name in keys}
-        super()._fill_returned(rows, results)
-        for name, values in given.items():  # An object keeps its key in the form in which the caller gave it.
-            for row, value in zip(rows, values, strict=True):
-                row[name] = value
-
     def _match_results(self) -> list[Row]:
         """Return the results in the order of the rows, which RETURNING does not promise."""
         model = self._insert.model
@@ -129,13 +123,10 @@ class InsertWrite(Write):
         positions = [[*self._insert.returned].index(name) for name in model.keys]
         if self._insert.has_generated_key:  # The sequence has numbered the rows in ascending order.
             return sorted(results, key=itemgetter(*positions))
-        by_key = {tuple(result[position] for position in positions): result for result in results}
-        keys: Iterator[Identity] = zip(*(values_of(name, self.rows) for name in model.keys), strict=True)
-        if not model.has_plain_key:
-            keys = (tuple(UUID(str(part)) for part in key) for key in keys)
-            by_key = {tuple(UUID(str(part)) for part in key): result for key, result in by_key.items()}
+        stored = _normalize_keys(model, [map(itemgetter(position), results) for position in positions])
+        by_key = dict(zip(stored, results, strict=True))
         try:
-            return [by_key[key] for key in keys]
+            return [by_key[key] for key in _normalize_keys(model, [values_of(name, self.rows) for name in model.keys])]
         except KeyError:
             message = f"the INSERT into {model.table.name} has returned other keys; a trigger may have changed them"
             raise FlushError(message) from None
@@ -177,20 +168,21 @@ class DeleteWrite(Write):
 
 
 def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
-    """Return the writes that insert the rows in this order."""
-    always, optional = _list_inserted(plain)
-    # None stands for a column's default, unless its type stores None as a value, as JSON does.
+    """Return the writes that insert the rows in this order. Consecutive rows that use the same defaults share one."""
+    if len(rows) == 1:
+        return [InsertWrite(compile_insert(plain, plain.list_inserted(rows[0]), is_for_many=False), rows)]
     flags = [
-        [name in row for row in rows] if stores_none else [*map(is_not, values_of(name, rows), repeat(None))]
-        for name, stores_none in optional.items()
+        [name in row for row in rows]
+        if name in plain.storing_none
+        else map(is_not, values_of(name, rows), repeat(None))
+        for name in plain.defaulted
     ]
     writes: list[InsertWrite] = []
-    for shape, group in groupby(zip(zip(*flags, strict=True), rows, strict=True), itemgetter(0)):
-        given = always.union(name for name, is_given in zip(optional, shape, strict=True) if is_given)
-        compiled = compile_insert(plain, given)
+    for _, pairs in groupby(zip(zip(*flags, strict=True), rows, strict=True), itemgetter(0)):
+        group = [*map(itemgetter(1), pairs)]
+        compiled = compile_insert(plain, plain.list_inserted(group[0]), is_for_many=len(group) > 1)
         size = min(_MAX_INSERTED_ROWS, _MAX_INSERTED_VALUES // (len(compiled.statement.numbered.formats) or 1))
-        for chunk in batched(map(itemgetter(1), group), size, strict=False):
-            writes.append(InsertWrite(compiled, [*chunk]))  # noqa: PERF401 - this is an inner loop
+        writes += [InsertWrite(compiled, group[start : start + size]) for start in range(0, len(group), size)]
     return writes
 
 
@@ -212,24 +204,22 @@ def wrap_conversion_error(error: Exception) -> Exception:
     return DBAPIError.instance("a write of a row", {}, error, psycopg.Error, hide_parameters=True)
 
 
-@lru_cache(1000)
-def _list_inserted(plain: PlainModel) -> tuple[frozenset[str], dict[str, bool]]:
-    """Return the attributes that every INSERT sends, and whether each of the others stores None as a value."""
-    dataclass_defaults = list_dataclass_defaults(plain.model.mapper)
-    optional = {
-        name: column.type.should_evaluate_none
-        for name, column in plain.model.columns.items()
-        if column.primary_key
-        or column.default is not None
-        or column.server_default is not None
-        or column.type.should_evaluate_none
-        or column in dataclass_defaults
-    }
-    return frozenset(plain.model.columns.keys() - optional.keys()), optional
+def _normalize_keys(model: ModelInfo[Any], columns: Sequence[Iterable[Any]]) -> Iterator[Identity]:
+    """Combine the values of each key column into keys, in which a UUID is never text."""
+    parts = (
+        map(_parse_uuid, values) if isinstance(column.type, Uuid) else values
+        for column, values in zip(model.ties, columns, strict=True)
+    )
+    return zip(*parts, strict=True)
+
+
+def _parse_uuid(value: object) -> UUID:
+    return value if isinstance(value, UUID) else UUID(str(value))
 
 
 def _call_defaults(compiled: RowStatement, count: int) -> dict[Parameter, list[Any]]:
     """Return each default's value for each row. The functions are called row by row, as in a flush."""
-    functions = compiled.default_functions
+    if not (functions := compiled.default_functions):
+        return {}
     values = [function(None) for _ in range(count) for function in functions]
     return {parameter: values[position :: len(functions)] for position, parameter in enumerate(compiled.defaults)}

@@ -16,6 +16,7 @@ from mesh_storage._adapters.sqlalchemy import dialect, find_bind_processor
 from mesh_storage._adapters.sqlalchemy.flush import list_dataclass_defaults
 from mesh_storage._mapping.column_codecs import internal, reader
 from mesh_storage._mapping.criteria_cache import Query, compile_text
+from mesh_storage._mapping.model_info import has_canonical_form
 from mesh_storage._mapping.writes.models import PlainModel, is_fetched
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import MAX_PREPARED_ROWS, Numbered, Plan, Statement
@@ -58,6 +59,8 @@ class RowStatement:
     """A write of one row, and the sources of its values."""
 
     statement: Statement
+    matched_keys: tuple[str, ...] = ()
+    """The attributes that the statement returns only to pair its results with the rows."""
 
     def __init__(self, plain: PlainModel) -> None:
         self.model = plain.model
@@ -135,7 +138,7 @@ class RowStatement:
 class Insert(RowStatement):
     """The INSERT for rows that have values for the attributes `given`."""
 
-    def __init__(self, plain: PlainModel, given: frozenset[str]) -> None:
+    def __init__(self, plain: PlainModel, given: frozenset[str], *, is_for_many: bool) -> None:
         super().__init__(plain)
         model = self.model
         mapper = model.mapper
@@ -157,9 +160,11 @@ class Insert(RowStatement):
                 self._return(column)
         self._return_eager_columns()
         self.has_generated_key = not self.returned.keys().isdisjoint(model.keys)
-        # Like a flush, send many rows in one statement only if that is faster, and each result can find its object.
-        self.takes_many_rows = bool(self.returned and values) and self._can_match_results()
-        if self.takes_many_rows:
+        # Like a flush, send many rows in one statement only if they have defaults, and each result can find its row.
+        has_defaults = bool(self.returned) or not given.issuperset(model.keys)
+        self.takes_many_rows = is_for_many and has_defaults and bool(values) and self._can_match_results()
+        if self.takes_many_rows and not self.has_generated_key:
+            self.matched_keys = model.keys
             for column in mapper.primary_key:
                 self._return(column)
         self._compile_parts(values)
@@ -175,7 +180,7 @@ class Insert(RowStatement):
     def _can_match_results(self) -> bool:
         model = self.model
         if not self.has_generated_key:
-            return model.has_plain_key or all(type(key.type) in (sa.Uuid, sa.UUID) for key in model.ties)
+            return all(has_canonical_form(key.type) or type(key.type) in (sa.Uuid, sa.UUID) for key in model.ties)
         key: Any = model.table.autoincrement_column
         if len(model.keys) > 1 or key is None or not isinstance(key.type, sa.Integer):
             return False

@@ -326,12 +326,17 @@ class AsyncRowWriter[M]:
     def _is_deleted_alone(self, state: _State) -> bool:
         if state.class_ is not self._model.model or state.key is None or not self._plain.deletes_alone(state):
             return False
-        session = self._transaction.session
-        if session is None or state.session is not session_of(self._transaction):
+        session = None if self._transaction.session is None else session_of(self._transaction)
+        if session is None or state.session_id != session.hash_key:
             return not state.modified
         # The parent of an object that was read before a commit may have changed, which a flush checks.
-        is_outdated = state in session_of(self._transaction).outdated.unverified
-        return not (is_outdated or state.was_deleted or state.expired_attributes or changed_since_read(state))
+        is_outdated = state in session.outdated.unverified
+        return not (
+            is_outdated
+            or state.was_deleted
+            or state.expired_attributes
+            or (self._model.documents and changed_since_read(state))
+        )
 
     def _has_session(self) -> bool:
         return self._transaction.objects.is_callers or self._transaction.session is not None

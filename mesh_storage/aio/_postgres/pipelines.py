@@ -60,6 +60,7 @@ async def _send_batches(transaction: AsyncTransaction, batches: Sequence[Batch])
     except psycopg.Error as error:
         return error
     finally:
-        if any(batch.row_count and batch.statement.changes_rows for batch in batches):
-            connection.note_session_write()
+        for batch in batches:
+            if batch.row_count and batch.statement.changes_rows:
+                connection.note_session_write()
     return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import nullcontext
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -81,7 +80,7 @@ class AsyncFlusher:
         """Flush, but look for in-place JSON changes only in these objects and in those that have other changes."""
         changed_json = list(self._tracker.changed_in_place(entities))
         if changed_json or self.has_pending_changes():
-            with self._tracker.flushing_only(changed_json) if self._tracker.has_documents else nullcontext():
+            with self._tracker.flushing_only(changed_json):
                 self._session.flush()
 
     def autoflush_with(self, entities: Iterable[Any]) -> None:
@@ -96,8 +95,11 @@ class AsyncFlusher:
             self._session.flush()
         raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
 
-    def flush_changes(self, objects: Sequence[Any] | None) -> None:
-        """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue."""
+    def flush_changes(self, objects: Sequence[Any] | None, *, is_private: bool = False) -> None:
+        """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue.
+
+        `is_private` means that the caller knows the session to have no listeners.
+        """
         session = self._session
         if session.in_nested_transaction():
             check_awaited()  # The flush would fail, and SQLAlchemy would forget the savepoint without rolling it back.
@@ -108,7 +110,7 @@ class AsyncFlusher:
         compared += [(state.key, get_version(state)) for state in map(instance_state, deleted)]
         was_flushing = self._outdated.set_flushing(True)
         autoflush, session.autoflush = session.autoflush, False  # A listener may call a repository.
-        has_listeners = bool(events_of(session).before_flush)
+        has_listeners = not is_private and bool(events_of(session).before_flush)
         if has_listeners:  # They may still convert or assign values, so the checks come last.
             event.listen(session, "before_flush", self._check_after_listeners)
         try:
@@ -149,6 +151,7 @@ class AsyncFlusher:
             stages = plan.bind_stages()
             while writes := _bind_next(stages):
                 call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
+            self._flushed = [*filter(self._tracker.has_new_values, self._flushed)]
             plan.finish()
         except BaseException:
             abort_flush(session)

@@ -78,15 +78,17 @@ class AsyncSessionLifecycle:
         self._transaction.objects.check_edits()
         while (nested := self._session.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
-        if emit := events_of(self._session).before_commit:
+        is_private = self._is_private()
+        emit = None if is_private else events_of(self._session).before_commit
+        if emit:
             autobegin(self._session)
             emit(self._session)
             fail_if_inactive(self._session, self._transaction)
             self._session.flush()  # A listener may have changed JSON in place.
             self._transaction.objects.check_edits()
         if self._flusher.has_pending_changes():
-            if self._is_private():  # No code of the application has run since the comparison above.
-                self._flusher.flush_changes(None)
+            if is_private:  # No code of the application has run since the comparison above.
+                self._flusher.flush_changes(None, is_private=True)
             else:
                 with self._tracker.flushing_only(()):
                     self._session.flush()

@@ -186,18 +186,20 @@ class AsyncSessionRows:
             self.confirm_version(instance_state(entity))
 
     def confirm_version(self, state: _State) -> None:
-        if state.mapper.version_id_generator:
+        if state.manager.mapper.version_id_col is not None:
             self._stored.note_version(state, is_committed=not self._transaction.connection.has_written)
 
     def note_loaded(self, state: InstanceState[Any]) -> None:
         """Record an object that a query has added to the session."""
-        if state.mapper not in self._tracker.plain_mappers:
+        mapper = state.manager.mapper  # The first use of `state.mapper` takes several times as long.
+        if mapper not in self._tracker.plain_mappers:
             self._tracker.note(state.obj())
         if self._loaded is not None:
             self._loaded.add(state)
         if self._outdated.read_in_savepoint is not None:
             self._outdated.read_in_savepoint.add(state)
-        self.confirm_version(state)
+        if mapper.version_id_col is not None:
+            self.confirm_version(state)
 
 
 def _has_changes(entity: Any) -> bool:
