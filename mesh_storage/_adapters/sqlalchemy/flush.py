@@ -55,6 +55,11 @@ def mark_flushed(session: Session, *, new: Iterable[_State], edited: list[_State
         session._register_persistent(inserted)
 
 
+def mark_inserted(session: Session, states: Iterable[_State]) -> None:
+    """Let the session's rollback expunge these objects instead of expiring them."""
+    session._autobegin_t()._new.update(dict.fromkeys(states, True))
+
+
 def _load_known_parents(state: _State) -> None:
     """Give a deleted object those of its parents that the session has, as a flush does."""
     for link in state.manager.mapper.relationships:

@@ -6,12 +6,13 @@ call instead, and only a group that differs needs that comparison.
 
 import marshal
 from collections.abc import Collection, Iterator
-from itertools import batched, chain, repeat
-from operator import attrgetter
+from itertools import batched, repeat, starmap, zip_longest
+from operator import attrgetter, is_
 from typing import Any
 
 from sqlalchemy.orm import InstanceState
 
+from mesh_storage._mapping.mutation_tracking import Documents
 from mesh_storage._postgres.jsonb import is_small_builtin
 from mesh_storage.models.base import STORED_DOCUMENTS
 
@@ -26,40 +27,58 @@ class DocumentScan:
     """Scans the objects of one Session. It gets faster if they come in the same order each time."""
 
     def __init__(self) -> None:
-        self._unchanged: dict[int, tuple[bytes, tuple[bytes, ...]]] = {}
-        """The serialized values of each group when they were last found unchanged, and their fingerprints."""
+        self._groups: dict[int, _Group] = {}
 
     def list_suspects(self, states: Collection[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
         """Yield the objects of the groups in which a value may no longer match its fingerprint."""
-        for number, group in enumerate(batched(states, _GROUP_SIZE, strict=False)):
-            recorded: Iterator[Any] = map(dict.get, map(_get_info, group), repeat(STORED_DOCUMENTS))
-            documents: list[tuple[Any, bytes]] = [*chain.from_iterable(map(dict.values, filter(None, recorded)))]
-            if documents and not self._is_unchanged(number, *zip(*documents, strict=True)):
-                yield from group
+        for number, members in enumerate(batched(states, _GROUP_SIZE, strict=False)):
+            recorded: list[Any] = [*map(dict.get, map(_get_info, members), repeat(STORED_DOCUMENTS))]
+            group = self._groups.get(number)
+            # Each read or write gives an object a new mapping of its documents.
+            if group is None or not all(starmap(is_, zip_longest(group.recorded, recorded))):
+                group = self._groups[number] = _Group(recorded)
+            if not group.is_unchanged():
+                yield from members
 
-    def _is_unchanged(self, number: int, values: tuple[Any, ...], fingerprints: tuple[bytes, ...]) -> bool:
-        if number not in self._unchanged:  # Most blocks scan only once, at their commit.
-            self._unchanged[number] = b"", ()
-            return _match_fingerprints(values, fingerprints)
+    def forget(self) -> None:
+        """Release the values, because their objects may be freed."""
+        self._groups.clear()
+
+
+class _Group:
+    """The recorded documents of some objects."""
+
+    def __init__(self, recorded: list[Documents | None]) -> None:
+        self.recorded = recorded
+        documents = [document for of_object in recorded if of_object for document in of_object.values()]
+        self._values = [value for value, _ in documents]
+        self._fingerprints = [fingerprint for _, fingerprint in documents]
+        self._is_scanned = False
+        self._unchanged = b""
+        """The serialized values when they were last found unchanged."""
+
+    def is_unchanged(self) -> bool:
+        if not self._is_scanned:  # Most blocks scan only once, at their commit.
+            self._is_scanned = True
+            return self._matches_fingerprints()
         try:
             # This format refers back to a repeated object. It therefore takes a third of the time of the other
             # comparison, and needs no check of the size. Equal values may give different bytes, but not vice versa.
-            serialized = marshal.dumps(values, 4)
+            serialized = marshal.dumps(self._values, 4)
         except ValueError:  # A value has a class that is not built in.
             return False
-        if (serialized, fingerprints) == self._unchanged[number]:
+        if serialized == self._unchanged:
             return True
-        if not _match_fingerprints(values, fingerprints):
+        if not self._matches_fingerprints():
             return False
         if len(serialized) <= _MAX_KEPT_BYTES:
-            self._unchanged[number] = serialized, fingerprints
+            self._unchanged = serialized
         return True
 
-
-def _match_fingerprints(values: tuple[Any, ...], fingerprints: tuple[bytes, ...]) -> bool:
-    if not is_small_builtin(values):  # A value that contains one list many times could take terabytes to serialize.
-        return False
-    try:
-        return marshal.dumps(values, 2)[_LIST_HEADER_BYTES:] == b"".join(fingerprints)
-    except ValueError:
-        return False
+    def _matches_fingerprints(self) -> bool:
+        if not is_small_builtin(self._values):  # A value that repeats one list could take terabytes to serialize.
+            return False
+        try:
+            return marshal.dumps(self._values, 2)[_LIST_HEADER_BYTES:] == b"".join(self._fingerprints)
+        except ValueError:
+            return False

@@ -168,9 +168,10 @@ class SessionTracker:
         """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
         if not self.has_documents:
             return []
-        changed = self._scan_objects(self._kept)
+        changed = self._scan_objects(self._kept, self._scan)
         states = [*self._kept]
         self._kept.clear()
+        self._scan.forget()
         if collects:
             gc.collect()
         entities = _get_objects(states)
@@ -186,18 +187,17 @@ class SessionTracker:
         """Return all in-place changes before a commit. Also sweep, if the block continues and has read more objects."""
         if len(self._kept) > self._kept_after_sweep and not is_last:
             return self.sweep()
-        return self._scan_objects(self._kept) if self._kept else []
+        return self._scan_objects(self._kept, self._scan) if self._kept else []
 
     def find_silent_changes(self) -> list[tuple[object, str]]:
         """Return the in-place changes that no value has reported to SQLAlchemy."""
         if len(self._reporting) == len(self._kept):
             return []
-        return self._scan_objects(
-            [*filterfalse(self._reporting.__contains__, self._kept)] if self._reporting else self._kept
-        )
+        silent = [*filterfalse(self._reporting.__contains__, self._kept)] if self._reporting else self._kept
+        return self._scan_objects(silent, self._scan)
 
-    def _scan_objects(self, states: Collection[_State]) -> list[tuple[object, str]]:
-        suspects = {*(self._scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states)}
+    def _scan_objects(self, states: Collection[_State], scan: DocumentScan) -> list[tuple[object, str]]:
+        suspects = {*(scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states)}
         # The scan sees only the values that were read, and an edited object may have been assigned another.
         for state in get_modified(self._session):
             if not originals_of(state).keys().isdisjoint(get_documents(state)):
@@ -274,7 +274,7 @@ class SessionTracker:
         if self._compares_all and len(self._reporting) < len(self._kept):
             flag_all(self.find_silent_changes())
         elif edited := get_modified(self._session):
-            flag_all(self._scan_objects([*filter(self._kept.__contains__, edited)]))
+            flag_all(self._scan_objects([*filter(self._kept.__contains__, edited)], DocumentScan()))
 
     def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
         """Return the in-place JSON changes that a session query may depend on.

@@ -71,23 +71,24 @@ class Write(Batch):
 
     def fill(self) -> None:
         """Give the rows the values that Python or the server has generated."""
-        self._fill_defaults()
-        if self._compiled.returned:
-            self._fill_returned(self.rows, [row for (row,) in self.results])
-
-    def _fill_defaults(self) -> None:
         for parameter, values in self._generated.items():
             if (name := parameter.attribute) is not None:
                 for row, value in zip(self.rows, values, strict=True):
                     row[name] = copy_default(value, parameter.column)
+        if self._compiled.returned:
+            self._fill_returned(self._list_results())
 
-    def _fill_returned(self, rows: Sequence[Values], results: Sequence[Row]) -> None:
+    def _list_results(self) -> list[Row]:
+        """Return the result of each row."""
+        return [result for (result,) in self.results]
+
+    def _fill_returned(self, results: list[Row]) -> None:
         for position, (name, read) in enumerate(self._compiled.returned.items()):
-            if name in self._compiled.matched_keys:  # An object keeps its key in the form in which the caller gave it.
-                continue
+            is_kept = name in self._compiled.kept
             values = map(itemgetter(position), results)
-            for row, value in zip(rows, values if read is None else map(read, values), strict=True):
-                row[name] = value
+            for row, value in zip(self.rows, values if read is None else map(read, values), strict=True):
+                if not (is_kept and name in row):
+                    row[name] = value
 
 
 class InsertWrite(Write):
@@ -102,22 +103,16 @@ class InsertWrite(Write):
             self.parameter_sets = [[*chain.from_iterable(self.parameter_sets)]]
 
     def check(self) -> None:
-        if self.row_count < len(self.rows) and (self._is_joined or self._insert.has_generated_key):
+        if self._insert.returned and self.row_count < len(self.rows):
             raise FlushError(
                 f"the INSERT into {self._insert.model.table.name} has returned {self.row_count} of {len(self.rows)} "
                 "rows; a trigger may have skipped the others"
             )
 
-    def fill(self) -> None:
-        self._fill_defaults()
-        if self._is_joined:
-            self._fill_returned(self.rows, self._match_results())
-        elif self._insert.returned:  # A trigger may have skipped a row whose key is known.
-            stored = [(row, results[0]) for row, results in zip(self.rows, self.results, strict=True) if results]
-            self._fill_returned([row for row, _ in stored], [result for _, result in stored])
-
-    def _match_results(self) -> list[Row]:
-        """Return the results in the order of the rows, which RETURNING does not promise."""
+    def _list_results(self) -> list[Row]:
+        if not self._is_joined:
+            return super()._list_results()
+        # RETURNING does not promise the order of the rows.
         model = self._insert.model
         (results,) = self.results
         positions = [[*self._insert.returned].index(name) for name in model.keys]

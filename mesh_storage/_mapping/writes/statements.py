@@ -59,8 +59,6 @@ class RowStatement:
     """A write of one row, and the sources of its values."""
 
     statement: Statement
-    matched_keys: tuple[str, ...] = ()
-    """The attributes that the statement returns only to pair its results with the rows."""
 
     def __init__(self, plain: PlainModel) -> None:
         self.model = plain.model
@@ -76,6 +74,8 @@ class RowStatement:
         """The parameters that find the row: its primary key, and then any expected version."""
         self.returned: dict[str, Callable[[Any], Any] | None] = {}
         """The attributes in the RETURNING clause, each with the function that converts its value."""
+        self.kept: set[str] = set()
+        """Those of them that keep the value which the caller has given, such as the keys that find each result."""
 
     def bind(self, values: dict[Parameter, list[Any]], count: int) -> list[Sequence[Any]]:
         """Return the parameter values of each row, in the order of the placeholders."""
@@ -160,11 +160,13 @@ class Insert(RowStatement):
                 self._return(column)
         self._return_eager_columns()
         self.has_generated_key = not self.returned.keys().isdisjoint(model.keys)
-        # Like a flush, send many rows in one statement only if they have defaults, and each result can find its row.
-        has_defaults = bool(self.returned) or not given.issuperset(model.keys)
-        self.takes_many_rows = is_for_many and has_defaults and bool(values) and self._can_match_results()
-        if self.takes_many_rows and not self.has_generated_key:
-            self.matched_keys = model.keys
+        # Like a flush, join rows only if they use a default key or a SQL default, and each result can find its row.
+        omitted = (column for name, column in model.columns.items() if name not in given)
+        has_defaults = any(column.primary_key or _has_sql_default(column) for column in omitted)
+        can_join = bool(values) and (not self.returned or self._can_match_results())
+        self.takes_many_rows = is_for_many and has_defaults and can_join
+        if self.takes_many_rows and self.returned and not self.has_generated_key:
+            self.kept.update(model.keys)
             for column in mapper.primary_key:
                 self._return(column)
         self._compile_parts(values)
@@ -172,15 +174,16 @@ class Insert(RowStatement):
     def _return_eager_columns(self) -> None:
         """Return the columns that a flush would load with a SELECT, because the model has `eager_defaults=True`."""
         if self.model.mapper.base_mapper.eager_defaults is True:
-            for column in self.model.columns.values():
+            for name, column in self.model.columns.items():
                 is_renewed = column.server_onupdate is not None or getattr(column.onupdate, "is_clause_element", False)
-                if is_renewed and column.default is None:
+                if is_renewed and column.default is None and name not in self.returned:
+                    self.kept.add(name)
                     self._return(column)
 
     def _can_match_results(self) -> bool:
         model = self.model
         if not self.has_generated_key:
-            return all(has_canonical_form(key.type) or type(key.type) in (sa.Uuid, sa.UUID) for key in model.ties)
+            return all(map(_identifies_result, model.ties))
         key: Any = model.table.autoincrement_column
         if len(model.keys) > 1 or key is None or not isinstance(key.type, sa.Integer):
             return False
@@ -218,6 +221,17 @@ class Insert(RowStatement):
         statement.numbered = Numbered(sql.encode(), tuple, single.formats * count)
         statement.is_reused = count <= MAX_PREPARED_ROWS
         return statement
+
+
+def _identifies_result(key: Any) -> bool:
+    """Return whether a key column that has a value in Python can pair a returned row with its object."""
+    is_comparable = has_canonical_form(key.type) or type(key.type) in (sa.Uuid, sa.UUID)
+    has_own_value = not getattr(key.default, "is_scalar", False) and key.server_default in (None, key.identity)
+    return is_comparable and has_own_value
+
+
+def _has_sql_default(column: Any) -> bool:
+    return column.server_default is not None or getattr(column.default, "is_clause_element", False)
 
 
 class _ParameterNames(dict[str, str]):

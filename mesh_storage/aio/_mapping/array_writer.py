@@ -54,7 +54,9 @@ class AsyncArrayWriter[M]:
         # Only a trigger could have changed an id.
         self._fill(entities, [by_id.get(vars(entity)["id"]) or rows[n] for n, entity in enumerate(entities)])
         if self._has_session():
-            session_of(self._transaction).session_rows.adopt(self._model, entities)
+            session_of(self._transaction).session_rows.adopt(
+                self._model, entities, inserted=map(instance_state, entities)
+            )
         return entities
 
     async def put(self, entities: list[M], by: Names) -> list[M] | None:

@@ -78,7 +78,7 @@ class AsyncRowWriter[M]:
         for state, names in zip(states, omitted, strict=True):
             record_omitted(state, names)
         if self._has_session():
-            session_of(self._transaction).session_rows.adopt(self._model, entities)
+            session_of(self._transaction).session_rows.adopt(self._model, entities, inserted=states)
         return entities
 
     async def put(self, entities: list[M], by: Names) -> list[M] | None:
@@ -98,14 +98,16 @@ class AsyncRowWriter[M]:
         put = matching.Put(self._plain, states, given, stored, order)
         if (inserts := self._bind_inserts(put.list_new_rows())) is None or not put.has_valid_json():
             return None
+        has_inserted = False
         try:
             async with self._undoing(is_needed=bool(inserts), is_first_statement=is_first_statement):
                 await self._insert_absent(inserts, given)
+                has_inserted = True
                 await self._replace_stored(put, given)
         except _LostRaceError:
             return None
         except MeshStorageError as error:
-            if all(write.is_complete for write in inserts):  # Only a failed INSERT lets the caller continue.
+            if has_inserted:  # Only a failed INSERT lets the caller continue.
                 self._transaction.fail(error)
             raise
         return self._finish_put(put, entities, states)
@@ -209,9 +211,8 @@ class AsyncRowWriter[M]:
         try:
             check_results(writes)
         except (FlushError, StaleDataError) as error:
-            failure = translate_error(self._transaction, self._model.write_footprint, error, has_written=False)
-            assert isinstance(failure, MeshStorageError), "both errors have a translation"
-            raise self._transaction.fail(failure) from error
+            self._transaction.fail(translate(error))
+            raise translate_error(self._transaction, self._model.write_footprint, error, has_written=True) from error
 
     def _fill(self, writes: Sequence[Write]) -> None:
         try:
@@ -282,7 +283,9 @@ class AsyncRowWriter[M]:
             record_omitted(state, names)
         if not objects.is_callers:
             if self._has_session():
-                session_of(self._transaction).session_rows.adopt(model, entities)
+                session_of(self._transaction).session_rows.adopt(
+                    model, entities, inserted=[states[number] for number in put.new]
+                )
             return entities
 
         copies = model.build([*zip(*(values_of(name, rows) for name in model.columns), strict=True)])
@@ -293,7 +296,7 @@ class AsyncRowWriter[M]:
         objects.watch_arguments(states)
         objects.scopes.note_inserted_copies((copied_states[number], snapshots[number]) for number in put.new)
         session_rows = session_of(self._transaction).session_rows
-        session_rows.adopt(model, copies)
+        session_rows.adopt(model, copies, inserted=[copied_states[number] for number in put.new])
         session_rows.note_replaced({copied_states[number]: row for number, row in put.stored.items()})
         return copies
 

@@ -12,8 +12,9 @@ from mesh_storage.aio._postgres.transaction import AsyncTransaction
 def release_if_clean(transaction: AsyncTransaction) -> None:
     """Give up the connection if it needs no cleanup. Otherwise, the state stays `OPEN` until `close`."""
     objects = transaction.objects
-    if objects.is_attempt and objects.has_scopes and transaction.commits.progress is not FINISHED:
-        return  # The work may have edited objects from outside, which `close` restores.
+    is_unfinished = objects.has_scopes and transaction.commits.progress is not FINISHED
+    if is_unfinished and (objects.is_attempt or objects.scopes.has_snapshots):
+        return  # The work may have edited objects from outside, or its COMMIT has failed. `close` restores them.
     if transaction.is_reusable() and not transaction.checkout.connection.events.needs_checkin:
         transaction.mark_released()
 

@@ -11,7 +11,7 @@ from sqlalchemy.orm import NO_VALUE, InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from mesh_storage._adapters.sqlalchemy import attach_loaded, autobegin, expunge_alone, originals_of
-from mesh_storage._adapters.sqlalchemy.flush import mark_flushed
+from mesh_storage._adapters.sqlalchemy.flush import mark_flushed, mark_inserted
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read, keep_equal_documents
 from mesh_storage._mapping.session import bulk
@@ -91,13 +91,14 @@ class AsyncSessionRows:
         if is_refresh:
             self._outdated.note_read([state])
 
-    def adopt(self, model: ModelInfo[Any], entities: Sequence[Any]) -> None:
-        """Attach objects that were just inserted. They replace the objects of deleted rows with the same keys."""
+    def adopt(self, model: ModelInfo[Any], entities: Sequence[Any], *, inserted: Iterable[_State]) -> None:
+        """Attach objects that were just written. They replace the objects of deleted rows with the same keys."""
         if self._session.identity_map:
             for entity in entities:
                 if (former := self.get_known(entity)) is not None:
                     expunge_alone(self._session, former)
         self.join_loaded(model, entities)
+        mark_inserted(self._session, inserted)
 
     def note_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
         """Record the values that the rows of these objects had before a `put`. A rollback gives them back."""
@@ -107,7 +108,8 @@ class AsyncSessionRows:
     def note_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
         """Let an object show the row that a repository has deleted, as it was read just before."""
         state = instance_state(entity)
-        if rows and (model.documents or rows[0] != tuple(map(state.dict.get, model.columns))):
+        shown = tuple(map(state.dict.get, model.columns))
+        if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
             self._copy_row(current, entity, is_refresh=True)
         self._stored.note_deleted(state)
