@@ -20,6 +20,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from mesh_storage._adapters.sqlalchemy import (
     group_by_mapper,
+    list_mappers,
     list_states,
     list_with_parents,
     listen_safely,
@@ -28,7 +29,7 @@ from mesh_storage._adapters.sqlalchemy import (
 )
 from mesh_storage._mapping import mutation_tracking
 from mesh_storage._mapping.model_info import model_of
-from mesh_storage._mapping.related_objects import Loaded, has_other_parent, list_loaded, list_members
+from mesh_storage._mapping.related_objects import Loaded, has_other_parent, list_all_loaded, list_loaded, list_members
 from mesh_storage._mapping.session.load_filters import LoadFilter, find_filters
 from mesh_storage._mapping.session.relationship_reloads import reload_relationships
 from mesh_storage._mapping.session.reloading import list_unchanged_columns, reload_columns
@@ -77,18 +78,18 @@ class OutdatedObjects:
     def leave_savepoints(self) -> None:
         self.read_in_savepoint = None
 
-    def note_commit(self) -> None:
-        """Make all objects outdated. A loop may commit often, so most steps run no Python code for each object."""
+    def note_commit(self, mappers: Collection[Mapper[Any]]) -> None:
+        """Make all objects outdated, given their models. A loop may commit often, so most steps skip most objects."""
         states = list_states(self._session)
         self.columns = {*states}
-        self.relationships = {state for state, _ in list_loaded(states)}
+        self.relationships = {state for state, _ in list_all_loaded(self._session, mappers)}
         detached = _list_detached(self.unverified.keys() - self.columns)
         self.unverified = dict.fromkeys(states + detached, _NO_NAMES)
         self.flagged = {}
         self.opaque = {}
         for state in list_with_parents(states):
             parents_of(state).clear()  # SQLAlchemy would ignore an object's removal from any other parent.
-        for mapper, group in group_by_mapper(states, _prepare_checks):
+        for mapper, group in group_by_mapper(states, filter(_prepare_checks, mappers)):
             for state, name in product(group, _prepare_checks(mapper)):
                 if not isinstance(value := state.dict.get(name), Hashable):
                     self.opaque[state, name] = value, mutation_tracking.fingerprint(value)
@@ -221,7 +222,7 @@ class OutdatedObjects:
         """
         stale = StaleVersions()
         others: set[_State] = set()
-        for own, group in group_by_mapper(versions, _list_other_classes):
+        for own, group in group_by_mapper(versions, filter(_list_other_classes, list_mappers(versions))):
             for state, mapper in product(group, _list_other_classes(own)):
                 other = self._session.identity_map.get(mapper.identity_key_from_primary_key(state.identity or ()))
                 if other is not None and (other_state := instance_state(other)) not in versions:

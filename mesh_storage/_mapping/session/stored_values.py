@@ -62,8 +62,8 @@ class StoredValues:
         self.is_used = self._has_flushed = False
         self._committed = {}
 
-    def note_committed_versions(self, states: Collection[_State]) -> None:
-        for mapper, group in group_by_mapper(states, _name_counter):
+    def note_committed_versions(self, states: Collection[_State], mappers: Iterable[Mapper[Any]]) -> None:
+        for mapper, group in group_by_mapper(states, filter(_name_counter, mappers)):
             name = _name_counter(mapper) or ""
             self._committed.update((state, state.dict.get(name)) for state in group)
             self.is_used = True

@@ -96,7 +96,7 @@ class AsyncSessionLifecycle:
         self._nested.load_expired()
         if self._transaction.connection.has_written:
             with self._outdated.keeping_versions():
-                drop_contradicted(self._session, self._outdated.renew_columns)
+                drop_contradicted(self._session, self._tracker.mappers, self._outdated.renew_columns)
         if emit:
             # SQLAlchemy would call the listeners again, after the COMMIT.
             mark_prepared(self._session.get_transaction())
@@ -107,8 +107,8 @@ class AsyncSessionLifecycle:
         self._is_prepared = False
         self._stored.forget()
         if not is_last:
-            self._outdated.note_commit()
-            self._stored.note_committed_versions(self._outdated.columns)
+            self._outdated.note_commit(self._tracker.mappers)
+            self._stored.note_committed_versions(self._outdated.columns, self._tracker.mappers)
         elif self._is_private() and (ended := self._session.get_transaction()) is not None:
             ended.close()  # No listener waits for the commit, which would only run SQLAlchemy's state machine.
             return
