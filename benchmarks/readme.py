@@ -76,7 +76,7 @@ def _format_advice(report: Report, fleets: Sequence[Result]) -> str:
         f"The client and PostgreSQL shared {report.machine['CPUs']} cores ({report.machine['Processor']}), and some "
         "ratios vary by a third between days, so measure your own.\n\n"
         "The library is [slower](docs/performance.md) than handwritten SQL for single calls in a unit of work and for "
-        "bulk work, and than a plain Session for writing your own models. "
+        "bulk work, and than a plain Session for [some jobs](benchmarks/README.md#common-jobs). "
         f"Run at least two processes, and [plan](docs/scaling.md) for {sockets:,} nodes per "
         f"process over WebSockets, or {polls:,} over HTTP, with a heartbeat every 30 s and a command every minute. "
         "Plan for fewer HTTP nodes if they confirm each command, as the manual's device does. "

@@ -33,20 +33,6 @@ _numbers = itertools.count(1)
 Work = Callable[[Any], Any]
 
 
-class _Base(orm.DeclarativeBase):
-    pass
-
-
-class _Site(_Base):
-    """An application's model, which is always written by a flush."""
-
-    __tablename__ = "sites"
-
-    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
-    name: orm.Mapped[str] = orm.mapped_column(unique=True)
-    ip_address: orm.Mapped[str]
-
-
 async def _finish(value: Any) -> Any:
     return await value if inspect.isawaitable(value) else value
 
@@ -72,8 +58,8 @@ def _run_at_once(work: Work, uow: Any) -> None:
         work(uow).send(None)
 
 
-def _build(count: int, model: Any = Node) -> list[Any]:
-    return [model(name=f"n{next(_numbers)}", ip_address="10.0.0.1") for _ in range(count)]
+def _build(count: int) -> list[Node]:
+    return [Node(name=f"n{next(_numbers)}", ip_address="10.0.0.1") for _ in range(count)]
 
 
 def _define(ids: list[str]) -> dict[str, tuple[int, Work, Work | None]]:
@@ -95,30 +81,20 @@ def _define(ids: list[str]) -> dict[str, tuple[int, Work, Work | None]]:
         (delivery,) = await _finish(source.messages.claim("gw"))
         await _finish(source.messages.ack(delivery))
 
-    async def plain_update(session: Any) -> None:
-        node = await _finish(session.get(Node, next_id()))
-        node.description = str(next(_numbers))
-        await _finish(session.flush())
-
-    async def plain_add(count: int, session: Any, model: Any = Node) -> None:
-        session.add_all(_build(count, model))
+    async def plain_add(count: int, session: Any) -> None:
+        session.add_all(_build(count))
         await _finish(session.flush())
 
     async def plain_page(session: Any) -> None:
         (await _finish(session.scalars(sa.select(Node).order_by(Node.id).limit(101)))).all()
 
     return {
-        "get": (200, lambda source: source.nodes.get(next_id()), lambda session: session.get(Node, next_id())),
+        "get": (200, lambda source: source.nodes.get(next_id()), None),
         "page of 100": (30, lambda source: source.nodes.page(limit=100), plain_page),
         "add": (100, lambda source: source.nodes.add(*_build(1)), partial(plain_add, 1)),
-        "get and update": (100, update, plain_update),
+        "get and update": (100, update, None),
         "put": (50, put, None),
         "add_many of 1,000": (1, lambda source: source.nodes.add_many(_build(1000)), partial(plain_add, 1000)),
-        "add_many of 1,000 sites": (
-            1,
-            lambda source: source.repository(_Site).add_many(_build(1000, _Site)),
-            partial(plain_add, 1000, model=_Site),
-        ),
         "heartbeat": (300, lambda source: source.node_states.merge(next_id(), {"load": 0.7}), None),
         "state.put": (300, lambda source: source.state.put("leader", b"gw-1"), None),
         "send, claim and ack": (100, deliver, None),
@@ -129,8 +105,6 @@ async def _time_requests(pipe: Connection, api: str) -> None:
     with MeshStorage.open("memory:") as server:
         workloads = _define([node.id for node in server.nodes.add_many(_build(1000))])
         url = sa.make_url(server.url).set(drivername="postgresql+psycopg")
-        with server.begin() as uow:
-            _Base.metadata.create_all(uow.session.connection())
         is_async = api == "async"
         engine: Any = (create_async_engine if is_async else sa.create_engine)(url)
         sessions: Any = (async_sessionmaker if is_async else orm.sessionmaker)(engine, expire_on_commit=False)

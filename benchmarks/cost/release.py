@@ -15,7 +15,6 @@ LABELS = {
     ("add", "unit of work"): "`add` of a node",
     ("get and update", "unit of work"): "`get` and `update`",
     ("add_many of 1,000", "unit of work"): "`add_many` of 1,000 nodes",
-    ("add_many of 1,000 sites", "unit of work"): "`add_many` of 1,000 application objects",
     ("get", "direct"): "Direct `get`",
     ("page of 100", "direct"): "Direct page",
     ("add", "direct"): "Direct `add`",
@@ -27,7 +26,7 @@ LABELS = {
 
 def main() -> None:
     """Time the sync API, and print and record the table."""
-    with_session = [call for call in LABELS if CPU_LIMITS[call].baseline == SESSION]
+    with_session = [call for call in LABELS if call in CPU_LIMITS and CPU_LIMITS[call].baseline == SESSION]
     with extract_release(PREVIOUS_COMMIT) as release, cpu.use_one_core():
         sessions = cpu.measure("sync", with_session, release)
         releases = cpu.measure("sync", LABELS, release, baseline=PREVIOUS_VERSION)

@@ -25,7 +25,7 @@ class Target(NamedTuple):
     statements: int
     round_trips: int
     relative_to_pool: float | None
-    """None for the reads and writes of models, which `CPU_LIMITS` compares with a Session instead of the pool."""
+    """None for the reads and writes of models, which are timed against a Session instead."""
 
 
 class CpuLimit(NamedTuple):
@@ -51,21 +51,16 @@ TARGETS = {
     "page of 50 devices": Target(1, 1, None),
     "add 100 nodes": Target(5, 2, None),
     "add 1,000 nodes": Target(5, 2, None),
-    "add 1,000 devices": Target(4, 3, None),
+    "add 1,000 devices": Target(3, 2, None),
 }
 SESSION = "Session"
 UNPROTECTED = "run without a token"
 """The server does most of the work for a commit token, so this comparison is of the elapsed time."""
 CPU_LIMITS = {
-    ("get", "unit of work"): CpuLimit(0.5, SESSION),
     ("page of 100", "unit of work"): CpuLimit(0.55, SESSION),
     ("add", "unit of work"): CpuLimit(1.1, SESSION),
-    ("get and update", "unit of work"): CpuLimit(1.1, SESSION),
     ("get and update", "run"): CpuLimit(1.1, UNPROTECTED),
     ("add_many of 1,000", "unit of work"): CpuLimit(0.3, SESSION),
-    # The flush does the work of a Session. Validation and the snapshots for a rollback add two thirds.
-    ("add_many of 1,000 sites", "unit of work"): CpuLimit(1.8, SESSION),
-    ("add", "direct"): CpuLimit(0.6, SESSION),
     **{(name, "direct"): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION) for name in ("put", "get", "page of 100")},
     **{
         (name, form): CpuLimit(RELEASE_LIMIT, PREVIOUS_VERSION)
@@ -73,6 +68,7 @@ CPU_LIMITS = {
         for form in ("direct", "unit of work")
     },
 }
+"""The limits for the calls that no job of `benchmarks.jobs` compares with the same baseline."""
 
 
 def find_regressions(ours: Costs, release: Costs) -> Iterator[str]:

@@ -42,13 +42,13 @@ def test_counts_of_model_calls_are_compared_with_the_release_too():
     assert [*regressions] == ["get node takes 106 instructions instead of 100"]
 
 
-@pytest.mark.parametrize(("times", "fails"), [([50], False), ([60, 51, 49], False), ([60, 60, 60, 51], True)])
+@pytest.mark.parametrize(("times", "fails"), [([55], False), ([60, 56, 54], False), ([60, 60, 60, 56], True)])
 def test_cpu_limit_fails_only_if_every_process_exceeds_it(times, fails, monkeypatch):
     remaining = {"sync": [10], "async": [*times]}
     monkeypatch.setattr(cpu, "measure", lambda api, calls, _: dict.fromkeys(calls, (remaining[api].pop(0), 100)))
-    message = "^get, unit of work, async takes 0.510 times the CPU of Session, but the limit is 0.5$"
+    message = "^page of 100, unit of work, async takes 0.560 times the CPU of Session, but the limit is 0.55$"
     with pytest.raises(SystemExit, match=message) if fails else nullcontext():
-        command.main(["--cpu", "--only", "get, unit of work", "--against", ""])
+        command.main(["--cpu", "--only", "page of 100, unit of work", "--against", ""])
     assert remaining == {"sync": [], "async": []}
 
 

@@ -17,7 +17,12 @@ POOLER_MATTERS = (
     "queue/test_notify",
 )
 """The tests of connections, transactions, leases, consumers and batching, which CI also runs behind PgBouncer."""
-TOOLS_IN_CI = ("benchmarks/test_cost.py", "benchmarks/test_equal_work.py", "tools/test_private_apis.py")
+TOOLS_IN_CI = (
+    "benchmarks/test_cost.py",
+    "benchmarks/test_equal_work.py",
+    "benchmarks/test_jobs.py",
+    "tools/test_private_apis.py",
+)
 
 
 def is_left_out(path, parameters):

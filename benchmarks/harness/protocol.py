@@ -1,0 +1,37 @@
+"""Count statements and round trips in libpq's protocol trace, which psycopg offers only on Linux."""
+
+from __future__ import annotations
+
+import gc
+import os
+import tempfile
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import psycopg
+
+
+class Traffic(NamedTuple):
+    """The statements and round trips that the server has completed."""
+
+    statements: int
+    round_trips: int
+
+
+def find_connections() -> list[psycopg.BaseConnection[Any]]:
+    """Return the open connections of this process, except those that `gc.freeze` hides."""
+    # isinstance would read `__class__`, which makes lazy proxies load their targets.
+    return [found for found in gc.get_objects() if psycopg.BaseConnection in type(found).__mro__ and not found.closed]
+
+
+def trace[T](work: Callable[[], T], connections: Sequence[psycopg.BaseConnection[Any]]) -> tuple[T, Traffic]:
+    """Call `work`, and return its result with the traffic on these connections."""
+    with tempfile.TemporaryFile() as file:
+        for connection in connections:
+            connection.pgconn.trace(os.dup(file.fileno()))
+        result = work()
+        for connection in connections:
+            connection.pgconn.untrace()
+        file.seek(0)
+        messages = file.read()
+    return result, Traffic(messages.count(b"\tCommandComplete"), messages.count(b"\tReadyForQuery"))

@@ -1,0 +1,96 @@
+"""The application's models that the jobs use, and the rows that they start with."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import psycopg
+from sqlalchemy import ForeignKey
+from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+
+
+class Base(DeclarativeBase):
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str] = mapped_column(unique=True)
+    size: Mapped[int] = mapped_column(default=0)
+
+
+class Item(Base):
+    __tablename__ = "items"
+
+
+class Document(Base):
+    __tablename__ = "documents"
+
+    body: Mapped[dict[str, Any]] = mapped_column(JSONB)
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+
+    version: Mapped[int] = mapped_column()
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
+
+
+class Order(Base):
+    __tablename__ = "orders"
+
+    lines: Mapped[list[Line]] = relationship(cascade="all, delete-orphan")
+
+
+class Line(Base):
+    __tablename__ = "lines"
+
+    order_id: Mapped[int] = mapped_column(ForeignKey("orders.id"), index=True)
+
+
+LINES_PER_ORDER = 20
+NAMES = [f"n{number}" for number in range(1, 201)]
+"""The names of the first 200 rows of a seeded table."""
+
+_BODY = json.dumps({"tags": ["a", "b", "c"], "owner": {"name": "ada", "floor": 3}, "ports": [22, 80, 443], "up": True})
+_SEEDS = {
+    "items": "(name, size) SELECT 'n' || n, 0",
+    "documents": f"(name, size, body) SELECT 'n' || n, 0, '{_BODY}'",
+    "accounts": "(name, size, version) SELECT 'n' || n, 0, 1",
+    "orders": "(name, size) SELECT 'n' || n, 0",
+    "lines": f"(name, size, order_id) SELECT 'n' || n, 0, (n - 1) / {LINES_PER_ORDER} + 1",
+    "nodes": "(node_id, node_name, ip_address) SELECT 'node_' || lpad(n::text, 26, '0'), 'n' || n, '10.0.0.1'",
+}
+"""The columns and values of each table's row number `n`."""
+_GENERATED_COLUMNS = {"nodes": ["node_id", "created", "updated", "version"]}
+"""The columns whose values differ between equal runs. In the other tables, that is only `id`."""
+
+
+def format_node_id(number: int) -> str:
+    """Return the id of a seeded node."""
+    return f"node_{number:026}"
+
+
+def build[M: Base](model: type[M], count: int, start: int = 1) -> list[M]:
+    """Return new objects, with the names that seeded rows have from the number `start` on."""
+    numbers = range(start, start + count)
+    if model is Document:
+        return [model(name=f"n{n}", size=1, body={"tags": ["a", "b"], "owner": {"name": "ada"}}) for n in numbers]
+    return [model(name=f"n{n}", size=1) for n in numbers]
+
+
+def seed_tables(connection: psycopg.Connection[Any], rows: Mapping[str, int]) -> None:
+    """Empty all tables, and fill those in `rows` with that many rows."""
+    connection.execute(f"TRUNCATE {', '.join(_SEEDS)} RESTART IDENTITY CASCADE")
+    for table, count in rows.items():
+        connection.execute(f"INSERT INTO {table} {_SEEDS[table]} FROM generate_series(1, {count}) AS n")
+        connection.execute(f"ANALYZE {table}")
+
+
+def digest_tables(connection: psycopg.Connection[Any]) -> dict[str, int | None]:
+    """Return a checksum of each table's rows, without their generated columns."""
+    digests = {}
+    for table in _SEEDS:
+        query = f"SELECT sum(hashtext((to_jsonb(stored) - %s::text[])::text)) FROM {table} AS stored"
+        ((digest,),) = connection.execute(query, [_GENERATED_COLUMNS.get(table, ["id"])])
+        digests[table] = digest
+    return digests
