@@ -320,7 +320,8 @@ class Program:
         kind = shape.kinds[name]
         if kind.invalid and self.is_faulty() and self.claim_invalid_value():
             return deepcopy(chance.choice(kind.invalid))
-        if name not in shape.required and chance.random() < 0.15:
+        # A flush converts labels of None as it checks each object, so an invalid one would stop that at a random point.
+        if name not in (*shape.required, "mesh_labels") and chance.random() < 0.15:
             return None
         value = chance.choice(kind.values)
         return value if value is sa.JSON.NULL else deepcopy(value)
