@@ -137,6 +137,9 @@ class IndexPlans:
         # An INSERT may update a conflicting row.
         self._triggered = {*triggered.split(","), *triggered.replace("UPDATE ", "INSERT INTO ").split(",")}
 
+    def has_update_trigger(self, table: str) -> bool:
+        return f"UPDATE {table}" in self._triggered
+
     def choose(self, statement: Statement, *, replaces_plans: bool) -> Wrapping | None:
         """Return the commands for a statement, unless it needs none, or an application's trigger would inherit them."""
         if statement.plan is Plan.FREE or not self._triggered.isdisjoint(map(" ".join, statement.modifications)):

@@ -32,17 +32,13 @@ class DocumentScan:
     def list_suspects(self, states: Collection[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
         """Yield the objects of the groups in which a value may no longer match its fingerprint."""
         for number, members in enumerate(batched(states, _GROUP_SIZE, strict=False)):
-            recorded: list[Any] = [*map(dict.get, map(_get_info, members), repeat(STORED_DOCUMENTS))]
+            recorded: list[Any] = [*map(dict[str, Any].get, map(_get_info, members), repeat(STORED_DOCUMENTS))]
             group = self._groups.get(number)
             # Each read or write gives an object a new mapping of its documents.
             if group is None or not all(starmap(is_, zip_longest(group.recorded, recorded))):
                 group = self._groups[number] = _Group(recorded)
             if not group.is_unchanged():
                 yield from members
-
-    def forget(self) -> None:
-        """Release the values, because their objects may be freed."""
-        self._groups.clear()
 
 
 class _Group:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import date, datetime
 from decimal import Decimal
@@ -15,22 +16,31 @@ from typing import Any
 from uuid import UUID
 
 from sqlalchemy import Column, event
-from sqlalchemy.orm import InstanceState, LoaderCriteriaOption, Mapper, ORMExecuteState, Session
+from sqlalchemy.orm import InstanceState, Mapper, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state
 
-from mesh_storage._adapters.sqlalchemy import expunge_alone, get_cache_key, options_of, originals_of, populates_existing
+from mesh_storage._adapters.sqlalchemy import (
+    events_of,
+    expunge_alone,
+    originals_of,
+)
 from mesh_storage._adapters.sqlalchemy.flush import get_modified
 from mesh_storage._adapters.sqlalchemy.mutable import MUTABLE_MODULE
 from mesh_storage._mapping.column_codecs import stored_type
-from mesh_storage._mapping.criteria_cache import cached
-from mesh_storage._mapping.model_info import model_of
+from mesh_storage._mapping.model_info import ModelInfo, model_of
 from mesh_storage._mapping.mutation_tracking import differs, get_documents, is_mutable_type, is_own, record_documents
-from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns
 from mesh_storage._mapping.session.document_scan import DocumentScan
 from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
 from mesh_storage._mapping.session.shared_values import SharedValues
+from mesh_storage._mapping.session.statement_scope import (
+    is_concerned,
+    list_identities,
+    list_table_names,
+    list_volatile_columns,
+    may_read,
+)
 from mesh_storage._postgres import jsonb
-from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Row, Statement
+from mesh_storage._postgres.statement import Identity, Parameters, Row, Statement
 from mesh_storage.models.inspection import LABELS, is_labels
 from mesh_storage.models.labels import copy_assigned_labels
 
@@ -44,6 +54,10 @@ _COLLECTION_THRESHOLD = 10_000
 
 Objects in a reference cycle, such as a parent and its children, would otherwise look referenced forever.
 """
+_COMMITS_PER_SWEEP = 10
+"""A sweep adds a quarter to the time of a commit that holds many objects."""
+_MAX_ALWAYS_COMPARED = 32
+"""Comparing this many objects adds a tenth to the time of a query, so it is not worth deciding whether to."""
 _MIN_SCANNED = 4
 """Fewer objects are compared faster one by one."""
 _SCALARS = {str, int, float, bool, bytes, type(None), Decimal, UUID, date, datetime}
@@ -74,8 +88,9 @@ class SessionTracker:
         self._reporting: set[_State] = set()
         """Those of the objects whose values all report their changes to SQLAlchemy."""
         self._notes_until_sweep = _MIN_SWEEP_THRESHOLD
-        self._kept_after_sweep = 0
-        self._scan = DocumentScan()
+        self._commits_until_sweep = 0
+        self._scans = defaultdict[frozenset[type] | None, DocumentScan](DocumentScan)
+        """The scan for the objects of some classes, and under None, for all objects."""
         self._sharing = SharedValues()
         self._compares_all = True
         self._next_query: ORMExecuteState | None = None
@@ -131,17 +146,16 @@ class SessionTracker:
         names = _follow_mutable_attributes(state.manager.mapper)
         return LABELS in originals or any(name in originals or not is_own(state, name) for name in names)
 
-    def note_key(self, state: _State) -> None:
-        """Record the key that the caller has given an object, which the server may return in another form."""
-        model = model_of(state.class_)
-        if model.documents and not model.has_plain_key and model.may_differ_from_stored(state.key):
-            self._has_inexact_keys = True
+    def note_keys(self, model: ModelInfo[Any], states: Iterable[_State]) -> None:
+        """Record the keys that the caller has given objects, which the server may return in another form."""
+        if model.documents and not model.has_plain_key and not self._has_inexact_keys:
+            self._has_inexact_keys = any(model.may_differ_from_stored(state.key) for state in states)
 
     def _add_model(self, mapper: Mapper[Any]) -> tuple[str, ...]:
         self.mappers.add(mapper)
         names = self._names[mapper.class_] = _follow_mutable_attributes(mapper)
         if names:
-            self._volatile_columns |= _volatile_columns(mapper)
+            self._volatile_columns |= list_volatile_columns(mapper)
         else:
             self.plain_mappers.add(mapper)
         return names
@@ -149,7 +163,7 @@ class SessionTracker:
     def note_attached(self, entity: object) -> None:
         """Record an object from outside. The values that it has changed keep the fingerprints of their last read."""
         state = instance_state(entity)
-        self.note_key(state)
+        self.note_keys(model_of(state.class_), [state])
         self.note(entity, state.dict.keys() - originals_of(state).keys())
 
     def note_written(self, entity: object) -> None:
@@ -161,40 +175,48 @@ class SessionTracker:
         for name in _follow_mutable_attributes(state.manager.mapper):
             if state.dict.get(name) is not None:
                 self._sharing.untie(state, name)
-        self.note_key(state)
+        self.note_keys(model_of(state.class_), [state])
         self.note(entity)
 
     def sweep(self, *, collects: bool = False) -> list[tuple[object, str]]:
         """Return all in-place changes, and release unchanged objects that are no longer referenced elsewhere."""
         if not self.has_documents:
             return []
-        changed = self._scan_objects(self._kept, self._scan)
+        changed = self._scan_objects(self._kept, self._scans[None])
         states = [*self._kept]
         self._kept.clear()
-        self._scan.forget()
         if collects:
             gc.collect()
         entities = _get_objects(states)
         self._kept.update(compress(zip(states, entities, strict=True), map(is_not, entities, repeat(None))))
         self._reporting.intersection_update(self._kept.keys() if self._reporting else ())
-        self._kept_after_sweep = len(self._kept)
+        self._commits_until_sweep = _COMMITS_PER_SWEEP
+        if len(self._kept) < len(states):
+            self._scans.clear()  # They refer to the values of the released objects.
         if self._notes_until_sweep < 0 or len(self._kept) < len(states):
             self._sharing.keep_only(self._kept.keys())
             self._notes_until_sweep = max(_MIN_SWEEP_THRESHOLD - len(self._kept), len(self._kept))
         return changed
 
     def find_all_changes(self, *, is_last: bool) -> list[tuple[object, str]]:
-        """Return all in-place changes before a commit. Also sweep, if the block continues and has read more objects."""
-        if len(self._kept) > self._kept_after_sweep and not is_last:
+        """Return all in-place changes before a commit. If the block continues, some commits also sweep."""
+        if not self._kept:
+            return []
+        self._commits_until_sweep -= 1
+        if self._commits_until_sweep < 0 and not is_last:
             return self.sweep()
-        return self._scan_objects(self._kept, self._scan) if self._kept else []
+        return self._scan_objects(self._kept, self._scans[None])
 
-    def find_silent_changes(self) -> list[tuple[object, str]]:
-        """Return the in-place changes that no value has reported to SQLAlchemy."""
+    def find_silent_changes(self, classes: frozenset[type] | None = None) -> list[tuple[object, str]]:
+        """Return the in-place changes that no value has reported to SQLAlchemy, perhaps only for some classes."""
         if len(self._reporting) == len(self._kept):
             return []
-        silent = [*filterfalse(self._reporting.__contains__, self._kept)] if self._reporting else self._kept
-        return self._scan_objects(silent, self._scan)
+        states: Collection[_State] = self._kept
+        if self._reporting:
+            states = [*filterfalse(self._reporting.__contains__, states)]
+        if classes is None or all(class_ in classes for class_, names in self._names.items() if names):
+            return self._scan_objects(states, self._scans[None])
+        return self._scan_objects([state for state in states if state.class_ in classes], self._scans[classes])
 
     def _scan_objects(self, states: Collection[_State], scan: DocumentScan) -> list[tuple[object, str]]:
         suspects = {*(scan.list_suspects(states) if len(states) >= _MIN_SCANNED else states)}
@@ -218,30 +240,45 @@ class SessionTracker:
                 # then assigned, SQLAlchemy sees no change.
                 if name not in values or (values[name] is not value and name not in originals_of(state)):
                     continue
-                if differs(value, stored, state.manager.mapper.columns[name].type) or _has_other_types(
-                    values[name], value
-                ):
+                kind = state.manager.mapper.columns[name].type
+                if differs(value, stored, kind) or _has_other_types(values[name], value):
                     yield entity, name
 
-    def changed_ahead_of(self, statement: Statement, parameters: Parameters) -> list[tuple[object, str]]:
-        """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
+    def changed_ahead_of(
+        self, statement: Statement, parameters: Parameters, has_triggers: Callable[[Statement], bool]
+    ) -> list[tuple[object, str]]:
+        """Return the in-place JSON changes of objects whose rows a repository statement may read or write.
+
+        `has_triggers` tells whether an UPDATE of the statement's tables may fire a trigger, which can set any column.
+        """
         if len(self._reporting) == len(self._kept):
             return []
-        if (identities := _identities(parameters)) is not None:
+        if (identities := list_identities(parameters)) is not None:
             return [*self.changed_in_place(self._with_identities(statement, identities))]
-        if not self._may_depend_on_documents(statement):
-            return []
-        classes = self._identity_classes(statement)
-        changes = self.find_silent_changes()
-        return [(entity, name) for entity, name in changes if _is_concerned(entity, classes, statement, parameters)]
-
-    def _may_depend_on_documents(self, statement: Statement) -> bool:
         mappers = [mapper for mapper in self._list_mappers(statement) if mapper not in self.plain_mappers]
         if not mappers:
-            return False
+            return []
+        is_large = len(self._kept) > _MAX_ALWAYS_COMPARED
+        if is_large and not self._may_depend_on_documents(statement, mappers) and not has_triggers(statement):
+            return []
+        classes = self._identity_classes(statement)
+        changes = self.find_silent_changes(frozenset(mapper.class_ for mapper in mappers))
+        return [(entity, name) for entity, name in changes if is_concerned(entity, classes, statement, parameters)]
+
+    def _may_depend_on_documents(self, statement: Statement, mappers: list[Mapper[Any]]) -> bool:
         # A query for another class of the same table builds a second object, which must show the changes too.
         builds_others = self._has_inexact_keys or any(mapper is not statement.loaded_mapper for mapper in mappers)
-        return builds_others or statement.compared is None or not statement.compared.isdisjoint(self._volatile_columns)
+        if builds_others or self._may_derive_columns(mappers):
+            return True
+        return statement.compared_columns is None or not statement.compared_columns.isdisjoint(self._volatile_columns)
+
+    def _may_derive_columns(self, mappers: list[Mapper[Any]]) -> bool:
+        """Return whether a listener may change any column when it sees the flush of a JSON value."""
+        flush = events_of(self._session)
+        # The library has one listener for `after_flush` itself.
+        if flush.before_flush or flush.after_flush_postexec or len(flush.after_flush) > 1:
+            return True
+        return any(events.before_update or events.after_update for events in map(events_of, mappers))
 
     def expect_query(self, query: ORMExecuteState) -> None:
         """Record the ORM statement that is about to be executed, and will trigger the next autoflush."""
@@ -271,17 +308,18 @@ class SessionTracker:
 
     def flag_ahead_of_flush(self) -> None:
         """Flag the in-place changes. A flush marks the values of dirty objects as saved, so those always count."""
-        if self._compares_all and len(self._reporting) < len(self._kept):
+        remaining: Container[_State] = self._reporting if self._compares_all else self._kept
+        if edited := [state for state in get_modified(self._session) if state in remaining]:
+            flag_all(self._scan_objects(edited, DocumentScan()))
+        if self._compares_all:
             flag_all(self.find_silent_changes())
-        elif edited := get_modified(self._session):
-            flag_all(self._scan_objects([*filter(self._kept.__contains__, edited)], DocumentScan()))
 
     def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
         """Return the in-place JSON changes that a session query may depend on.
 
         Checking all objects before every query would make a loop of single-row reads take quadratic time.
         """
-        return self.find_silent_changes() if _may_read(query, self._volatile_columns) else []
+        return self.find_silent_changes() if may_read(query, self._volatile_columns) else []
 
     def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
         """Return the session's objects whose rows a repository statement may have written.
@@ -296,7 +334,7 @@ class SessionTracker:
 
     def concerned(self, statement: Statement, parameters: Parameters) -> list[Any]:
         """Return the objects whose rows a repository statement may read or write."""
-        identities = _identities(parameters)
+        identities = list_identities(parameters)
         if identities is not None:
             return self._with_identities(statement, identities)
         classes = self._identity_classes(statement)
@@ -320,7 +358,7 @@ class SessionTracker:
         return {mapper.identity_key_from_primary_key(())[0] for mapper in self._list_mappers(statement)}
 
     def _list_mappers(self, statement: Statement) -> list[Mapper[Any]]:
-        return [mapper for mapper in self.mappers if not statement.tables.isdisjoint(_list_table_names(mapper))]
+        return [mapper for mapper in self.mappers if not statement.tables.isdisjoint(list_table_names(mapper))]
 
     def read_again(self, entities: Collection[Any]) -> None:
         """Reload the objects' columns, and expunge objects whose rows have been deleted."""
@@ -337,18 +375,6 @@ def _has_other_types(assigned: Any, stored: Any) -> bool:
 def _get_objects(states: Iterable[_State]) -> list[Any]:
     """Return the object of each state, or None if it has been freed."""
     return [*map(call, map(_get_reference, states))]
-
-
-def _is_concerned(entity: object, classes: set[type], statement: Statement, parameters: Parameters) -> bool:
-    key = instance_state(entity).key
-    return (
-        key is not None and key[0] in classes and (not statement.may_write or statement.may_write(parameters, key[1]))
-    )
-
-
-@cache
-def _list_table_names(mapper: Mapper[Any]) -> frozenset[str]:
-    return frozenset(table.name for table in mapper.tables)
 
 
 def _reports_changes(value: Any) -> bool:
@@ -372,60 +398,6 @@ def _follow_mutable_attributes(mapper: Mapper[Any]) -> tuple[str, ...]:
     if names:
         event.listen(mapper, "refresh", note_refresh, raw=True)
     return names
-
-
-@cache
-def _volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
-    """Return the names of a model's JSON columns and of the columns that change on every update."""
-    return frozenset(
-        column.name
-        for column in mapper.columns
-        if isinstance(column, Column)
-        and (
-            is_mutable_type(stored_type(column.type))
-            or column.onupdate
-            or column.server_onupdate
-            or column is mapper.version_id_col
-        )
-    )
-
-
-def _may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
-    """Return whether the result of a query may depend on any of the named columns.
-
-    Merely loading an object does not count, because a query does not overwrite the attributes of an object that is
-    already in the session.
-    """
-    statement: Any = query.statement
-    if not (query.is_select and query.is_orm_statement):
-        return True
-    if query.execution_options.get("populate_existing") or populates_existing(query):
-        return True
-    if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
-        return True
-
-    def analyze() -> tuple[ReadColumns]:
-        computed = (
-            column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column)
-        )
-        return (list_read_columns([statement, *computed]),)
-
-    form = get_cache_key(statement)
-    (read,) = analyze() if form is None else cached(("read columns", form.key), analyze)
-    return read is None or not read.isdisjoint(columns)
-
-
-def _identities(parameters: Parameters) -> Sequence[Identity] | None:
-    """Return the primary keys of the rows that a repository statement affects, or None if the rows are unknown."""
-    if IDENTITIES in parameters:
-        identities: Sequence[Identity] | None = parameters[IDENTITIES]
-        return identities
-    # The primary key is in the `id` parameter if there is one, and otherwise in `key`. When a statement has both
-    # parameters, `key` is a delivery's ordering key.
-    keys = parameters.get("id", parameters.get("key"))
-    if keys is None or "limit" in parameters:
-        return None
-    return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]
 
 
 def flag_all(changes: Iterable[tuple[object, str]]) -> None:

@@ -17,7 +17,7 @@ from mesh_storage.models.labels import copy_assigned_labels
 type _State = InstanceState[Any]
 
 
-def is_plain(plain: PlainModel, state: _State) -> bool:
+def is_fully_loaded(plain: PlainModel, state: _State) -> bool:
     """Return whether the library has read all columns of a detached object, and none of its relationships."""
     model = plain.model
     values = state.dict
@@ -37,7 +37,7 @@ def list_differing(state: _State, row: Values) -> Values:
     return find_changes(model_of(state.class_), {name: state.dict[name] for name in row}, row)
 
 
-def complete(model: ModelInfo[Any], state: _State) -> None:
+def mark_written(model: ModelInfo[Any], state: _State) -> None:
     """Record that the row has the object's values, and untie those from the ones that the caller may reuse."""
     if model.documents:
         sharing = SharedValues()

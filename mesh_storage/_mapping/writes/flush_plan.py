@@ -103,7 +103,8 @@ class FlushPlan:
                 for row in write.rows:
                     self._session.expire(entities[id(row)], write.expired)
 
-    def _find_changes(self, state: _State) -> _ModelChanges:
+    def _admit(self, state: _State) -> _ModelChanges:
+        """Return the changes of an object's model, unless the model or the object needs SQLAlchemy's flush."""
         changes = self._by_mapper.get(state.manager.mapper)
         if changes is None:
             model = model_of(state.class_)
@@ -115,7 +116,7 @@ class FlushPlan:
         return changes
 
     def _add_edited(self, state: _State) -> None:
-        changes = self._find_changes(state)
+        changes = self._admit(state)
         plain = changes.plain
         if (changed := plain.list_changed(state)) is None:
             raise _NotPlainError
@@ -125,14 +126,14 @@ class FlushPlan:
             self._add_relationships(state, plain)
 
     def _add_new(self, state: _State) -> None:
-        changes = self._find_changes(state)
+        changes = self._admit(state)
         if any(map(is_sql, map(type, state.dict.values()))):
             raise _NotPlainError
         self._add_relationships(state, changes.plain)
         changes.new.append(state)
 
     def _add_deleted(self, state: _State) -> None:
-        changes = self._find_changes(state)
+        changes = self._admit(state)
         if not changes.plain.deletes_alone(state) or not originals_of(state).keys().isdisjoint(
             changes.plain.model.keys
         ):
@@ -165,13 +166,17 @@ class FlushPlan:
         for name, parent_name in _list_copied(link):
             if parent.key is not None and parent_name not in parent.dict:
                 raise _NotPlainError
-            self._find_changes(child).links.append(_Link(child, name, parent, parent_name))
+            self._admit(child).links.append(_Link(child, name, parent, parent_name))
 
     def _check_keys(self, changes: _ModelChanges) -> None:
         """Leave missing, duplicate and unsortable keys to SQLAlchemy, which has its own errors for them."""
         plain = changes.plain
         model = plain.model
         linked = {(link.child, link.name) for link in changes.links}
+        if len(linked) < len({*changes.links}):  # Two relationships disagree about a parent.
+            raise _NotPlainError
+        if changes.deletions and any(name in model.keys for _, name in linked):  # It may replace a deleted object.
+            raise _NotPlainError
         try:
             changes.updates.sort(key=itemgetter(0))
             changes.deletions.sort(key=itemgetter(0))

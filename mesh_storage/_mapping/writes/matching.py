@@ -71,7 +71,8 @@ class Put:
             return False
         return True
 
-    def list_differing_rows(self) -> list[Values]:
+    def compare_with_stored(self) -> list[Values]:
+        """Note the changes for `plan_changes`, and return the stored rows that have any."""
         for number, replaced in self._replaced.items():
             if changed := find_changes(self._plain.model, replaced, self.stored[number]):
                 self._changed[number] = changed
@@ -112,7 +113,7 @@ def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
     if any(value is not None for name in {*model.keys}.difference(by) for value in values_of(name, rows)):
         return False
     # Unlike `add`, `put` stores None as NULL in such a column.
-    return not any(row.get(name, ...) is None for name in columns.filled_in for row in rows)
+    return not any(name in row and row[name] is None for name in columns.filled_in for row in rows)
 
 
 def encode_keys(model: ModelInfo[Any], names: Names, rows: list[Values]) -> list[list[Any]]:

@@ -40,8 +40,9 @@ class PlainModel:
         }
         self.generated_keys = {name for name in model.keys if _is_generated(model.columns[name])}
         self.required = self.columns.required.union(model.keys) - self.generated_keys
-        self.storing_none = self.columns.json_nulls
-        """The attributes whose type stores None as a value, as JSON does. For the others, it stands for the default."""
+        self.loaded_if_absent = {name for name, column in model.columns.items() if _is_loaded_eagerly(column, model)}
+        self.storing_none = self.columns.json_nulls | self.loaded_if_absent
+        """The attributes for which an INSERT tells None from a missing value, as it does for JSON's null."""
         dataclass_defaults = list_dataclass_defaults(mapper)
         self.defaulted = [
             name
@@ -62,7 +63,8 @@ class PlainModel:
         if state is None:
             return True
         is_relinked = not self.links.keys().isdisjoint(originals_of(state))
-        return not is_relinked and self._children.isdisjoint(state.dict) and self.knows_version(state)
+        has_children = not self._children.isdisjoint(state.dict)
+        return not (is_relinked or has_children or state.expired_attributes) and self.knows_version(state)
 
     def list_inserted(self, row: dict[str, Any]) -> frozenset[str]:
         """Return the attributes whose values the INSERT of a new object sends."""
@@ -110,6 +112,12 @@ def is_fetched(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:
     return column.server_onupdate is not None and column.onupdate is None and not is_returned
 
 
+def _is_loaded_eagerly(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:
+    """Return whether a flush reads a column without a default after an INSERT that has no value for it."""
+    is_renewed = column.server_onupdate is not None or getattr(column.onupdate, "is_clause_element", False)
+    return is_renewed and model.mapper.base_mapper.eager_defaults is True and not _is_generated(column)
+
+
 def _count_declarations(model: ModelInfo[Any]) -> tuple[int, ...]:
     """Return numbers that change when a later class adds a column to the table, or a relationship to the model."""
     return len(model.mapper.attrs), len(model.table.c), len(list_incoming(model.mapper))
@@ -132,7 +140,9 @@ def _find_obstacles(model: ModelInfo[Any], links: list[RelationshipProperty[Any]
     for column in model.table.c:
         yield not has_fast_type(column.type) and (column.default is not None or column.onupdate is not None)
         yield not _is_plain_default(column.onupdate)
-        yield not _is_plain_default(column.default) and not (column.primary_key and column.default.is_sequence)
+        yield not _is_plain_default(column.default) and not (
+            column.primary_key and isinstance(column.default, sa.Sequence)
+        )
 
 
 def _is_plain_default(default: Any) -> bool:
@@ -143,7 +153,7 @@ def _is_plain_default(default: Any) -> bool:
         return not takes_context(default)
     if not default.is_clause_element:
         return False
-    parameters = (part for part in visitors.iterate(default.arg) if isinstance(part, sa.BindParameter))
+    parameters: list[Any] = [part for part in visitors.iterate(default.arg) if isinstance(part, sa.BindParameter)]
     return not any(part.required or part.callable or part.expanding or part.literal_execute for part in parameters)
 
 

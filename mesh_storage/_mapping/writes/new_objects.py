@@ -10,7 +10,9 @@ from types import NoneType
 from typing import Any
 
 from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm.attributes import instance_state
 
+from mesh_storage._adapters.sqlalchemy.object_copies import copy_objects
 from mesh_storage._adapters.sqlalchemy.object_state import mark_stored
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import ModelInfo
@@ -46,6 +48,8 @@ def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
         return False
     for name in given:
         values = values_of(name, rows)
+        if name != LABELS and is_plain_json(model.columns[name], values):
+            continue
         kinds = {*map(type, values)}
         if NoneType in kinds:
             if name in plain.required:
@@ -54,8 +58,7 @@ def are_valid(plain: PlainModel, rows: list[Values]) -> bool:
         if _needs_conversion(plain, name, kinds):
             return False
         try:
-            if name == LABELS or not is_plain_json(model.columns[name], values):
-                model.values[name].send_many(values)
+            model.values[name].send_many(values)
         except InvalidInputError:
             return False
     return not any(row.get(name) == row.get(other) for name, other in columns.differing for row in rows)
@@ -67,19 +70,29 @@ def _needs_conversion(plain: PlainModel, name: str, kinds: Collection[type]) -> 
     return name in plain.columns.ours and any(issubclass(kind, float) for kind in kinds)
 
 
-def complete(model: ModelInfo[Any], states: Sequence[_State], rows: Sequence[Values]) -> None:
+def mark_written(model: ModelInfo[Any], states: Sequence[_State], rows: list[Values]) -> None:
     """Make written objects stand for their rows. A column that an INSERT has omitted, without a default, is NULL."""
     identity_class = model.mapper.identity_key_from_primary_key(())[0]
-    keys = zip(*(values_of(name, [*rows]) for name in model.keys), strict=True)
+    keys = zip(*(values_of(name, rows) for name in model.keys), strict=True)
     names = model.columns.keys()
     for state, row, key in zip(states, rows, keys, strict=True):
         if len(row) <= len(names):  # The dict also has the instance state.
             row.update(dict.fromkeys(names - row.keys()))
         mark_stored(state, (identity_class, key, None))
-    copy_mutable_values(model, states)
+    _copy_mutable_values(model, states)
 
 
-def copy_mutable_values(model: ModelInfo[Any], states: Sequence[_State]) -> None:
+def copy_stored(model: ModelInfo[Any], states: Sequence[_State], rows: list[Values]) -> list[Any]:
+    """Return a copy of each object that has been written, to join the session in its place."""
+    if isinstance(object.__getstate__(states[0].obj()), tuple):  # pydantic, for example, keeps further values in slots.
+        copies = [*copy_objects(states).values()]
+    else:
+        copies = model.build([*zip(*(values_of(name, rows) for name in model.columns), strict=True)])
+    _copy_mutable_values(model, [*map(instance_state, copies)])
+    return copies
+
+
+def _copy_mutable_values(model: ModelInfo[Any], states: Sequence[_State]) -> None:
     """Untie the written JSON values, arrays and labels from the caller's, and record them as stored."""
     if model.documents:
         for state in states:

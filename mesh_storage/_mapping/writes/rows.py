@@ -84,11 +84,11 @@ class Write(Batch):
 
     def _fill_returned(self, results: list[Row]) -> None:
         for position, (name, read) in enumerate(self._compiled.returned.items()):
-            is_kept = name in self._compiled.kept
+            if name in self._compiled.matched_keys:
+                continue
             values = map(itemgetter(position), results)
             for row, value in zip(self.rows, values if read is None else map(read, values), strict=True):
-                if not (is_kept and name in row):
-                    row[name] = value
+                row[name] = value
 
 
 class InsertWrite(Write):

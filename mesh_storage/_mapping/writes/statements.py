@@ -74,8 +74,8 @@ class RowStatement:
         """The parameters that find the row: its primary key, and then any expected version."""
         self.returned: dict[str, Callable[[Any], Any] | None] = {}
         """The attributes in the RETURNING clause, each with the function that converts its value."""
-        self.kept: set[str] = set()
-        """Those of them that keep the value which the caller has given, such as the keys that find each result."""
+        self.matched_keys: tuple[str, ...] = ()
+        """Those of them that only pair each result with its row, which keeps the key in the caller's form."""
 
     def bind(self, values: dict[Parameter, list[Any]], count: int) -> list[Sequence[Any]]:
         """Return the parameter values of each row, in the order of the placeholders."""
@@ -142,6 +142,23 @@ class Insert(RowStatement):
         super().__init__(plain)
         model = self.model
         mapper = model.mapper
+        values = self._choose_values(plain, given)
+        self.has_generated_key = not self.returned.keys().isdisjoint(model.keys)
+        # Like a flush, join rows only if they use a default key or a SQL default, and each result can find its row.
+        omitted = (column for name, column in model.columns.items() if name not in given)
+        has_defaults = any(column.primary_key or _has_sql_default(column) for column in omitted)
+        can_join = bool(values) and (not self.returned or self._can_match_results())
+        self.takes_many_rows = is_for_many and has_defaults and can_join
+        if self.takes_many_rows and self.returned and not self.has_generated_key:
+            self.matched_keys = model.keys
+            for column in mapper.primary_key:
+                self._return(column)
+        self._compile_parts(values)
+
+    def _choose_values(self, plain: PlainModel, given: frozenset[str]) -> dict[Any, Any]:
+        """Return the SQL for each column that the statement lists."""
+        model = self.model
+        mapper = model.mapper
         dataclass_defaults = list_dataclass_defaults(mapper)
         values: dict[Any, Any] = {}
         for column in model.table.c:
@@ -158,27 +175,10 @@ class Insert(RowStatement):
                 self._return(column)
             elif column.server_default is not None or column.primary_key:
                 self._return(column)
-        self._return_eager_columns()
-        self.has_generated_key = not self.returned.keys().isdisjoint(model.keys)
-        # Like a flush, join rows only if they use a default key or a SQL default, and each result can find its row.
-        omitted = (column for name, column in model.columns.items() if name not in given)
-        has_defaults = any(column.primary_key or _has_sql_default(column) for column in omitted)
-        can_join = bool(values) and (not self.returned or self._can_match_results())
-        self.takes_many_rows = is_for_many and has_defaults and can_join
-        if self.takes_many_rows and self.returned and not self.has_generated_key:
-            self.kept.update(model.keys)
-            for column in mapper.primary_key:
+            elif self._attributes.get(column) in plain.loaded_if_absent:
+                values[column] = sa.null()
                 self._return(column)
-        self._compile_parts(values)
-
-    def _return_eager_columns(self) -> None:
-        """Return the columns that a flush would load with a SELECT, because the model has `eager_defaults=True`."""
-        if self.model.mapper.base_mapper.eager_defaults is True:
-            for name, column in self.model.columns.items():
-                is_renewed = column.server_onupdate is not None or getattr(column.onupdate, "is_clause_element", False)
-                if is_renewed and column.default is None and name not in self.returned:
-                    self.kept.add(name)
-                    self._return(column)
+        return values
 
     def _can_match_results(self) -> bool:
         model = self.model

@@ -29,10 +29,10 @@ class EncodedPart:
         self.runs: list[_Run] = []
         transformer = prepared.transformer
         executions: list[Sequence[Buffer | None]] = []
-        types: object = ...
+        types: _Types = None
         for parameters in parameter_sets:
             values = prepared.dump(parameters, prepared.formats)
-            if transformer.types != types:
+            if transformer.types != types or not executions:
                 types = transformer.types
                 executions = []
                 self.runs.append((transformer.types, transformer.formats, executions))

@@ -55,7 +55,7 @@ class AsyncArrayWriter[M]:
         self._fill(entities, [by_id.get(vars(entity)["id"]) or rows[n] for n, entity in enumerate(entities)])
         if self._has_session():
             session_of(self._transaction).session_rows.adopt(
-                self._model, entities, inserted=map(instance_state, entities)
+                self._model, entities, inserted=[*map(instance_state, entities)]
             )
         return entities
 

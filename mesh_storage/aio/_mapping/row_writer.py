@@ -16,7 +16,6 @@ from sqlalchemy.orm.exc import FlushError, StaleDataError
 from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read
-from mesh_storage._mapping.table_sql import values_of
 from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
 from mesh_storage._mapping.writes import detached_updates, matching, new_objects
 from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
@@ -74,7 +73,7 @@ class AsyncRowWriter[M]:
         await self._execute(writes, rows)
         self._transaction.objects.note_constructed(states, are_inserted=True)
         self._fill(writes)
-        new_objects.complete(self._model, states, rows)
+        new_objects.mark_written(self._model, states, rows)
         for state, names in zip(states, omitted, strict=True):
             record_omitted(state, names)
         if self._has_session():
@@ -104,7 +103,7 @@ class AsyncRowWriter[M]:
                 await self._insert_absent(inserts, given)
                 has_inserted = True
                 await self._replace_stored(put, given)
-        except _LostRaceError:
+        except _NeedsFlushError:
             return None
         except MeshStorageError as error:
             if has_inserted:  # Only a failed INSERT lets the caller continue.
@@ -117,7 +116,7 @@ class AsyncRowWriter[M]:
         model = self._model
         preparer = self._preparer
         state = instance_state(entity)
-        if self._has_session() or not detached_updates.is_plain(self._plain, state):
+        if self._has_session() or not detached_updates.is_fully_loaded(self._plain, state):
             return None
         omitted = preparer.list_omitted(entity)
         self._transaction.objects.scopes.admit(state)  # This also flags the changes in place.
@@ -137,7 +136,7 @@ class AsyncRowWriter[M]:
             writes = self._bind(partial(bind_updates, self._plain, [Change(key, state.dict, changed)]), [state.dict])
             await self._execute(writes, [state.dict])
             self._fill(writes)
-        detached_updates.complete(model, state)
+        detached_updates.mark_written(model, state)
         record_omitted(state, omitted)
         return entity
 
@@ -232,7 +231,8 @@ class AsyncRowWriter[M]:
         await self._send([batch], given)
         rows = model.read(batch.results[0])
         stored = {row[-1] - 1: dict(zip(model.columns, row, strict=False)) for row in rows}
-        return stored if len({*map(itemgetter(*model.keys), stored.values())}) == len(rows) else None
+        get_key: Callable[[Values], object] = itemgetter(*model.keys)
+        return stored if len({*map(get_key, stored.values())}) == len(rows) else None
 
     @asynccontextmanager
     async def _undoing(self, *, is_needed: bool, is_first_statement: bool) -> AsyncGenerator[None]:
@@ -243,7 +243,7 @@ class AsyncRowWriter[M]:
             return
         try:
             yield
-        except _LostRaceError:
+        except _NeedsFlushError:
             if is_needed:
                 await self._transaction.rollback()
             raise
@@ -253,17 +253,17 @@ class AsyncRowWriter[M]:
             if inserts:
                 await self._execute(inserts, given)
         except AlreadyExistsError as error:
-            raise _LostRaceError from error
+            raise _NeedsFlushError from error
         self._fill(inserts)
 
     async def _replace_stored(self, put: matching.Put, given: list[Values]) -> None:
         """Lock the rows that differ, and write what still differs by then."""
         model = self._model
-        if not (differing := put.list_differing_rows()):
+        if not (differing := put.compare_with_stored()):
             return
         locked = await self._search(model.keys, matching.encode_keys(model, model.keys, differing), given, locks=True)
         if locked is None or (changes := put.plan_changes(locked)) is None:
-            raise _LostRaceError
+            raise _NeedsFlushError
         if writes := self._bind(partial(bind_updates, self._plain, changes), given):
             await self._execute(writes, given)
             self._fill(writes)
@@ -278,7 +278,7 @@ class AsyncRowWriter[M]:
         rows = [*map(instance_dict, entities)]
         for row, result in zip(rows, put.results, strict=True):
             row.update(result)
-        new_objects.complete(model, states, rows)
+        new_objects.mark_written(model, states, rows)
         for state, names in zip(states, put.omitted, strict=True):
             record_omitted(state, names)
         if not objects.is_callers:
@@ -288,9 +288,9 @@ class AsyncRowWriter[M]:
                 )
             return entities
 
-        copies = model.build([*zip(*(values_of(name, rows) for name in model.columns), strict=True)])
+        copies = new_objects.copy_stored(model, states, rows)
         copied_states = [*map(instance_state, copies)]
-        new_objects.copy_mutable_values(model, copied_states)
+        # A later `put` of the result must leave out the same columns as one of the argument.
         for copied, names in zip(copied_states, put.omitted, strict=True):
             record_omitted(copied, names)
         objects.watch_arguments(states)
@@ -334,16 +334,11 @@ class AsyncRowWriter[M]:
             return not state.modified
         # The parent of an object that was read before a commit may have changed, which a flush checks.
         is_outdated = state in session.outdated.unverified
-        return not (
-            is_outdated
-            or state.was_deleted
-            or state.expired_attributes
-            or (self._model.documents and changed_since_read(state))
-        )
+        return not (is_outdated or state.was_deleted or (self._model.documents and changed_since_read(state)))
 
     def _has_session(self) -> bool:
         return self._transaction.objects.is_callers or self._transaction.session is not None
 
 
-class _LostRaceError(Exception):
-    """Another transaction has inserted or deleted one of the rows of a `put`, which the flush can try again."""
+class _NeedsFlushError(Exception):
+    """A `put` has lost a race for one of its rows, or would change a column that a relationship refers to."""

@@ -2,9 +2,12 @@
 
 from typing import Any
 
+from mesh_storage._adapters.sqlalchemy import find_own_events
 from mesh_storage._mapping.allowlist import WRITES, allowlist_of
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
+
+_FLUSH_EVENTS = ("before_flush", "after_flush", "after_flush_postexec")
 
 
 def may_bypass_session(transaction: AsyncTransaction, model: ModelInfo[Any], call: str) -> bool:
@@ -12,10 +15,11 @@ def may_bypass_session(transaction: AsyncTransaction, model: ModelInfo[Any], cal
     allowlist = allowlist_of(model)
     sessions = transaction.checkout.pool.sessions
     session = transaction.session
+    is_reachable = session is not None and (session.is_exposed or transaction.checkout.connection.is_shared)
     return not (
         (any(allowlist.by_call[call]) and allowlist.blocks(call, model.mapper))
         or (any(sessions.by_call[call]) and sessions.blocks(call, model.mapper))
-        or (session is not None and session.is_exposed and any(session.fallback_reasons(call)))
+        or (session is not None and is_reachable and any(session.fallback_reasons(call)))
     )
 
 
@@ -25,4 +29,7 @@ def may_write_rows(transaction: AsyncTransaction, model: ModelInfo[Any]) -> bool
         is_observed = any(transaction.pool.listeners.current().by_event.values())
     else:
         is_observed = transaction.connection.has_statement_listeners()
+    session: Any = transaction.session
+    # An application can also reach the session through `object_session`, and listen for its flushes.
+    is_observed = is_observed or (session is not None and bool(find_own_events(session, _FLUSH_EVENTS)))
     return not is_observed and may_bypass_session(transaction, model, WRITES)

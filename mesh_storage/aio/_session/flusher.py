@@ -71,10 +71,14 @@ class AsyncFlusher:
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
         if self._session.autoflush and not self._transaction.options.read_only:
-            changed_json = self._tracker.changed_ahead_of(statement, parameters)
+            changed_json = self._tracker.changed_ahead_of(statement, parameters, self._has_triggers)
             if changed_json or self.has_pending_changes():
                 with self._tracker.flushing_only(changed_json):
                     self._session.flush()
+
+    def _has_triggers(self, statement: Statement) -> bool:
+        transaction = self._transaction
+        return call_back(transaction.perform(transaction.connection.may_have_update_triggers, statement.tables))
 
     def flush_with(self, entities: Iterable[Any]) -> None:
         """Flush, but look for in-place JSON changes only in these objects and in those that have other changes."""
@@ -95,11 +99,8 @@ class AsyncFlusher:
             self._session.flush()
         raise FlushError(f"listeners still changed objects after {_MAX_FLUSHES} flushes")
 
-    def flush_changes(self, objects: Sequence[Any] | None, *, is_private: bool = False) -> None:
-        """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue.
-
-        `is_private` means that the caller knows the session to have no listeners.
-        """
+    def flush_changes(self, objects: Sequence[Any] | None) -> None:
+        """Check and write the pending changes. If a check fails, nothing is sent, and the caller may continue."""
         session = self._session
         if session.in_nested_transaction():
             check_awaited()  # The flush would fail, and SQLAlchemy would forget the savepoint without rolling it back.
@@ -110,7 +111,7 @@ class AsyncFlusher:
         compared += [(state.key, get_version(state)) for state in map(instance_state, deleted)]
         was_flushing = self._outdated.set_flushing(True)
         autoflush, session.autoflush = session.autoflush, False  # A listener may call a repository.
-        has_listeners = not is_private and bool(events_of(session).before_flush)
+        has_listeners = bool(events_of(session).before_flush)
         if has_listeners:  # They may still convert or assign values, so the checks come last.
             event.listen(session, "before_flush", self._check_after_listeners)
         try:

@@ -9,7 +9,14 @@ from sqlalchemy import inspect
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
-from mesh_storage._adapters.sqlalchemy import autobegin, events_of, expunge_alone, mark_prepared, parents_of
+from mesh_storage._adapters.sqlalchemy import (
+    autobegin,
+    events_of,
+    expunge_alone,
+    find_own_events,
+    mark_prepared,
+    parents_of,
+)
 from mesh_storage._mapping.allowlist import WRITES
 from mesh_storage._mapping.model_info import model_of
 from mesh_storage._mapping.related_objects import drop_contradicted
@@ -78,17 +85,15 @@ class AsyncSessionLifecycle:
         self._transaction.objects.check_edits()
         while (nested := self._session.get_nested_transaction()) is not None and nested.is_active:
             nested.commit()
-        is_private = self._is_private()
-        emit = None if is_private else events_of(self._session).before_commit
-        if emit:
+        if emit := events_of(self._session).before_commit:
             autobegin(self._session)
             emit(self._session)
             fail_if_inactive(self._session, self._transaction)
             self._session.flush()  # A listener may have changed JSON in place.
             self._transaction.objects.check_edits()
         if self._flusher.has_pending_changes():
-            if is_private:  # No code of the application has run since the comparison above.
-                self._flusher.flush_changes(None, is_private=True)
+            if not emit and self._is_private():  # No code of the application has run since the comparison above.
+                self._flusher.flush_changes(None)
             else:
                 with self._tracker.flushing_only(()):
                     self._session.flush()
@@ -109,8 +114,10 @@ class AsyncSessionLifecycle:
         if not is_last:
             self._outdated.note_commit(self._tracker.mappers)
             self._stored.note_committed_versions(self._outdated.columns, self._tracker.mappers)
-        elif self._is_private() and (ended := self._session.get_transaction()) is not None:
-            ended.close()  # No listener waits for the commit, which would only run SQLAlchemy's state machine.
+        elif self._is_private() and not find_own_events(self._session, ["after_commit"]):
+            # No listener waits for the commit, which would only run SQLAlchemy's state machine.
+            if (ended := self._session.get_transaction()) is not None:
+                ended.close()
             return
         self._is_following_commit = True
         try:

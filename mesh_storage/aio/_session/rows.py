@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import repeat
 from typing import Any, cast
 
 from sqlalchemy.orm import NO_VALUE, InstanceState, Session
@@ -91,14 +92,17 @@ class AsyncSessionRows:
         if is_refresh:
             self._outdated.note_read([state])
 
-    def adopt(self, model: ModelInfo[Any], entities: Sequence[Any], *, inserted: Iterable[_State]) -> None:
+    def adopt(self, model: ModelInfo[Any], entities: Sequence[Any], *, inserted: Collection[_State]) -> None:
         """Attach objects that were just written. They replace the objects of deleted rows with the same keys."""
         if self._session.identity_map:
             for entity in entities:
                 if (former := self.get_known(entity)) is not None:
                     expunge_alone(self._session, former)
         self.join_loaded(model, entities)
+        self._tracker.note_keys(model, map(instance_state, entities))
         mark_inserted(self._session, inserted)
+        if self._outdated.read_in_savepoint is not None:  # They show no other write, so no later rollback expires them.
+            self._outdated.read_in_savepoint.difference_update(inserted)
 
     def note_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
         """Record the values that the rows of these objects had before a `put`. A rollback gives them back."""
@@ -108,7 +112,7 @@ class AsyncSessionRows:
     def note_deleted(self, model: ModelInfo[Any], entity: Any, rows: Sequence[Row]) -> None:
         """Let an object show the row that a repository has deleted, as it was read just before."""
         state = instance_state(entity)
-        shown = tuple(map(state.dict.get, model.columns))
+        shown = tuple(map(state.dict.get, model.columns, repeat(NO_VALUE)))
         if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
             self._copy_row(current, entity, is_refresh=True)

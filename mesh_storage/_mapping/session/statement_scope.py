@@ -1,0 +1,90 @@
+"""Tell which rows and columns a statement concerns, and thereby which objects of a Session."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import cache
+from typing import Any
+
+from sqlalchemy import Column
+from sqlalchemy.orm import LoaderCriteriaOption, Mapper, ORMExecuteState
+from sqlalchemy.orm.attributes import instance_state
+
+from mesh_storage._adapters.sqlalchemy import (
+    get_cache_key,
+    options_of,
+    populates_existing,
+)
+from mesh_storage._mapping.column_codecs import stored_type
+from mesh_storage._mapping.criteria_cache import cached
+from mesh_storage._mapping.mutation_tracking import is_mutable_type
+from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns
+from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Statement
+
+
+@cache
+def list_volatile_columns(mapper: Mapper[Any]) -> frozenset[str]:
+    """Return the names of a model's JSON columns and of the columns that change on every update."""
+    return frozenset(
+        column.name
+        for table in mapper.tables
+        for column in table.c
+        if isinstance(column, Column)
+        and (
+            is_mutable_type(stored_type(column.type))
+            or column.onupdate
+            or column.server_onupdate
+            or column is mapper.version_id_col
+        )
+    )
+
+
+def may_read(query: ORMExecuteState, columns: Collection[str]) -> bool:
+    """Return whether the result of a query may depend on any of the named columns.
+
+    Merely loading an object does not count, because a query does not overwrite the attributes of an object that is
+    already in the session.
+    """
+    statement: Any = query.statement
+    if not (query.is_select and query.is_orm_statement):
+        return True
+    if query.execution_options.get("populate_existing") or populates_existing(query):
+        return True
+    if any(isinstance(option, LoaderCriteriaOption) for option in options_of(statement)):
+        return True
+
+    def analyze() -> tuple[ReadColumns]:
+        computed = (
+            column for mapper in query.all_mappers for column in mapper.columns if not isinstance(column, Column)
+        )
+        return (list_read_columns([statement, *computed]),)
+
+    form = get_cache_key(statement)
+    (read,) = analyze() if form is None else cached(("read columns", form.key), analyze)
+    return read is None or not read.isdisjoint(columns)
+
+
+def list_identities(parameters: Parameters) -> Sequence[Identity] | None:
+    """Return the primary keys of the rows that a repository statement affects, or None if the rows are unknown."""
+    if IDENTITIES in parameters:
+        identities: Sequence[Identity] | None = parameters[IDENTITIES]
+        return identities
+    # The primary key is in the `id` parameter if there is one, and otherwise in `key`. When a statement has both
+    # parameters, `key` is a delivery's ordering key.
+    keys = parameters.get("id", parameters.get("key"))
+    if keys is None or "limit" in parameters:
+        return None
+    return [(keys,)] if isinstance(keys, (str, int)) else [(key,) for key in keys]
+
+
+def is_concerned(entity: object, classes: set[type], statement: Statement, parameters: Parameters) -> bool:
+    state = instance_state(entity)
+    key = state.key if state.persistent else None
+    return (
+        key is not None and key[0] in classes and (not statement.may_write or statement.may_write(parameters, key[1]))
+    )
+
+
+@cache
+def list_table_names(mapper: Mapper[Any]) -> frozenset[str]:
+    return frozenset(table.name for table in mapper.tables)
