@@ -8,6 +8,7 @@ then without them. These are the accepted differences:
 3. A statement-level DELETE trigger fires once more if the row of a held object is gone or has another version.
 4. After a failed repository call, an attribute may still be readable where the flush would have expired it.
 5. A column with a SQL `onupdate` or `Computed` gets its value at once, instead of being expired.
+6. `add` of a key that the session holds raises `AlreadyExistsError` without SQLAlchemy's warning before it.
 
 The programs also avoid or ignore what varies between two flushes: the order of the writes if a model refers to itself,
 the parents that the deletion of several objects loads, and the choice between two invalid objects.

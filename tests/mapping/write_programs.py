@@ -17,7 +17,7 @@ from psycopg import sql
 from sqlalchemy import orm
 from sqlalchemy.orm.collections import InstrumentedList
 
-from mesh_storage import MeshStorageError, Node
+from mesh_storage import AlreadyExistsError, MeshStorageError, Node
 from tests.mapping.write_models import (
     FORBIDDEN,
     HIDDEN,
@@ -614,7 +614,10 @@ class Program:
 
 def find_differences(world, precompiled, flushed):
     """Yield the differences between two observations of a step, apart from the accepted ones."""
-    for name in ("step", "arguments", "outcome", "warnings"):
+    names = ["step", "arguments", "outcome"]
+    if not isinstance(flushed.error, AlreadyExistsError):
+        names.append("warnings")
+    for name in names:
         if getattr(precompiled, name) != getattr(flushed, name):
             yield f"{name}: {getattr(precompiled, name)} != {getattr(flushed, name)}"
     if len(precompiled.objects) != len(flushed.objects):

@@ -140,11 +140,11 @@ class SessionTracker:
             self._notes_until_sweep = added
 
     def has_new_values(self, entity: object) -> bool:
-        """Return whether a flush that is about to end has written a JSON value, an array or labels of an object."""
+        """Return whether the flush that is ending may have written a JSON value, an array or labels."""
         state = instance_state(entity)
         originals = originals_of(state)
         names = _follow_mutable_attributes(state.manager.mapper)
-        return LABELS in originals or any(name in originals or not is_own(state, name) for name in names)
+        return LABELS in state.dict or any(name in originals or not is_own(state, name) for name in names)
 
     def note_keys(self, model: ModelInfo[Any], states: Iterable[_State]) -> None:
         """Record the keys that the caller has given objects, which the server may return in another form."""

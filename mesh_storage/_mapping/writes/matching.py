@@ -98,7 +98,7 @@ class Put:
 
 
 def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
-    """Return whether each object has a whole key `by`, and nothing else that could identify or fill its row."""
+    """Return whether each object has a whole key `by`, and whether all or none of them have a primary key."""
     model = plain.model
     columns = plain.columns
     # An array of an enum takes its type from a reference to the table. A deferred key needs advisory locks.
@@ -110,10 +110,14 @@ def can_match(plain: PlainModel, by: Names, rows: list[Values]) -> bool:
         return False
     if any(row.get(name) is None for name in by for row in rows):
         return False
-    if any(value is not None for name in {*model.keys}.difference(by) for value in values_of(name, rows)):
+    if len({row.get(name) is None for name in {*model.keys}.difference(by) for row in rows}) > 1:
         return False
     # Unlike `add`, `put` stores None as NULL in such a column.
     return not any(name in row and row[name] is None for name in columns.filled_in for row in rows)
+
+
+def list_keys(model: ModelInfo[Any], rows: list[Values]) -> list[tuple[Any, ...]]:
+    return [*zip(*(values_of(name, rows) for name in model.keys), strict=True)]
 
 
 def encode_keys(model: ModelInfo[Any], names: Names, rows: list[Values]) -> list[list[Any]]:

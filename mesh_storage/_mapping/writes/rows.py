@@ -187,13 +187,6 @@ def bind_updates(plain: PlainModel, changes: list[Change]) -> list[UpdateWrite]:
     return [UpdateWrite(compile_update(plain, names), [*group]) for names, group in groups]
 
 
-def check_results(writes: Sequence[Write]) -> None:
-    """Check the writes that have been executed. A flush would not have sent the later ones, whose error may follow."""
-    for write in writes:
-        if write.is_complete:
-            write.check()
-
-
 def wrap_conversion_error(error: Exception) -> Exception:
     """Return the `StatementError` in which a flush reports the error of a default function or a column type."""
     return DBAPIError.instance("a write of a row", {}, error, psycopg.Error, hide_parameters=True)

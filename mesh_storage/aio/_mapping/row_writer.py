@@ -4,15 +4,16 @@ A method that returns None has written nothing, and leaves the call to `flush_wr
 """
 
 from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from operator import itemgetter
+from itertools import takewhile
 from typing import Any
 
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_dict, instance_state
 from sqlalchemy.orm.exc import FlushError, StaleDataError
 
+from mesh_storage._adapters.sqlalchemy.flush import abort_flush
 from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read
@@ -26,12 +27,14 @@ from mesh_storage._mapping.writes.rows import (
     Write,
     bind_inserts,
     bind_updates,
-    check_results,
     wrap_conversion_error,
 )
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.error_translation import translate
 from mesh_storage._postgres.statement import Parameters
+from mesh_storage._postgres.transaction.error_mapping import DRIVER_ERRORS
+from mesh_storage._postgres.transaction.states import OPEN
+from mesh_storage.aio._concurrency.primitives import call_sqlalchemy
 from mesh_storage.aio._mapping.statements import naming_field, translate_error
 from mesh_storage.aio._postgres.fast_path import may_bypass_session, may_write_rows
 from mesh_storage.aio._postgres.pipelines import send_batches
@@ -70,8 +73,12 @@ class AsyncRowWriter[M]:
         if not self._admit(entities, states, rows) or (writes := self._bind_inserts(rows)) is None:
             return None
         omitted = self._preparer.list_all_omitted(states, rows)
-        await self._execute(writes, rows)
         self._transaction.objects.note_constructed(states, are_inserted=True)
+        try:
+            await self._execute(writes, rows)
+        except MeshStorageError:  # As in a flush, a retry keeps the default keys of the statements that succeeded.
+            self._fill([*takewhile(lambda write: write.row_count == len(write.rows), writes)])
+            raise
         self._fill(writes)
         new_objects.mark_written(self._model, states, rows)
         for state, names in zip(states, omitted, strict=True):
@@ -93,6 +100,8 @@ class AsyncRowWriter[M]:
         is_first_statement = not self._has_session() and self._transaction.is_idle()
         stored = await self._search(by, keys, given, locks=False)
         if stored is None or self._holds_any(stored.values()):
+            return None
+        if stored and await self._has_other_rows(by, given, stored):
             return None
         put = matching.Put(self._plain, states, given, stored, order)
         if (inserts := self._bind_inserts(put.list_new_rows())) is None or not put.has_valid_json():
@@ -157,7 +166,7 @@ class AsyncRowWriter[M]:
         lock = Batch(query, [query.numbered.values(parameters)])
         deletion = DeleteWrite(plain, [Change(tuple(key), expected)], compares_version=version is not None)
         # A DELETE without a row still fires statement-level triggers. The row of a held object is rarely gone.
-        await self._send([lock] if held is None else [lock, deletion])
+        await (self._send([lock]) if held is None else self._send_writes([lock, deletion]))
         rows = model.read(lock.results[0])
         if not deletion.row_count:
             if not rows:
@@ -165,8 +174,8 @@ class AsyncRowWriter[M]:
             if version is not None and rows[0][[*model.columns].index(version)] != expected[version]:
                 return None
             if held is None:
-                await self._send([deletion])
-            self._check([deletion])
+                await self._send_writes([deletion])
+            await self._check([deletion])
         if held is not None:
             session_of(transaction).session_rows.note_deleted(model, held, rows)
         return True
@@ -202,15 +211,32 @@ class AsyncRowWriter[M]:
             with naming_field(self._transaction, self._model, rows):
                 raise await self._transaction.note_failure(error, self._model.write_footprint) from error
 
-    async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
-        await self._send(writes, rows)
-        self._check(writes)
-
-    def _check(self, writes: Sequence[Write]) -> None:
+    async def _send_writes(self, batches: Sequence[Batch], rows: Sequence[Values] = ()) -> None:
         try:
-            check_results(writes)
+            await self._send(batches, rows)
+        except MeshStorageError:
+            await self._roll_back_session()
+            raise
+
+    async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
+        await self._send_writes(writes, rows)
+        await self._check(writes)
+
+    async def _roll_back_session(self) -> None:
+        """Leave the session as a failed flush does, so that no edit before the rollback is taken for a new one."""
+        transaction = self._transaction
+        if self._has_session() and (failure := transaction.failure) is not None and transaction.state is OPEN:
+            with suppress(*DRIVER_ERRORS):  # The server rolls back the transaction of a lost connection.
+                await call_sqlalchemy(abort_flush, session_of(transaction))
+            transaction.fail(failure)
+
+    async def _check(self, writes: Sequence[Write]) -> None:
+        try:
+            for write in writes:
+                write.check()
         except (FlushError, StaleDataError) as error:
             self._transaction.fail(translate(error))
+            await self._roll_back_session()
             raise translate_error(self._transaction, self._model.write_footprint, error, has_written=True) from error
 
     def _fill(self, writes: Sequence[Write]) -> None:
@@ -231,8 +257,17 @@ class AsyncRowWriter[M]:
         await self._send([batch], given)
         rows = model.read(batch.results[0])
         stored = {row[-1] - 1: dict(zip(model.columns, row, strict=False)) for row in rows}
-        get_key: Callable[[Values], object] = itemgetter(*model.keys)
-        return stored if len({*map(get_key, stored.values())}) == len(rows) else None
+        return stored if len({*matching.list_keys(model, [*stored.values()])}) == len(rows) else None
+
+    async def _has_other_rows(self, by: Names, given: list[Values], stored: dict[int, Values]) -> bool:
+        """Return whether the primary key of an object belongs to another row than the one that `by` has matched."""
+        model = self._model
+        if all(name in by or given[0].get(name) is None for name in model.keys):
+            return False
+        own = await self._search(model.keys, matching.encode_keys(model, model.keys, given), given, locks=False)
+        if own is None or not own.keys() <= stored.keys():
+            return True
+        return matching.list_keys(model, [*own.values()]) != matching.list_keys(model, [stored[n] for n in own])
 
     @asynccontextmanager
     async def _undoing(self, *, is_needed: bool, is_first_statement: bool) -> AsyncGenerator[None]:

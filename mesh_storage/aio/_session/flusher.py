@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, takewhile
+from operator import attrgetter
 from typing import Any
 
 import psycopg
@@ -24,7 +25,7 @@ from mesh_storage._mapping.session.stored_values import StoredValues
 from mesh_storage._mapping.session.tracker import SessionTracker, flag_all
 from mesh_storage._mapping.write_values import forget_omitted, mark_replacements, preparer_of
 from mesh_storage._mapping.writes.flush_plan import plan_flush
-from mesh_storage._mapping.writes.rows import Write, check_results, wrap_conversion_error
+from mesh_storage._mapping.writes.rows import Write, wrap_conversion_error
 from mesh_storage._postgres.statement import Parameters, Statement
 from mesh_storage.aio._concurrency.primitives import call_back, check_awaited
 from mesh_storage.aio._postgres.fast_path import may_write_rows
@@ -171,16 +172,16 @@ class AsyncFlusher:
         connection = transaction.connection
         if connection.closed:
             await connection.discard()
-        else:
-            check_results(writes)
+        else:  # A flush would not have sent the statement that follows a stale row, so that error comes first.
+            for write in takewhile(attrgetter("is_complete"), writes):
+                write.check()
+                write.fill()
         if isinstance(error, psycopg.Error):
             sql = next((write.statement.sql.decode() for write in writes if not write.is_complete), None)
             options: dict[str, Any] = {"hide_parameters": True, "connection_invalidated": connection.closed}
             raise DBAPIError.instance(sql, {}, error, psycopg.Error, **options) from error
         if error is not None:
             raise error
-        for write in writes:
-            write.fill()
 
     def _record_changes(self, new: list[Any], changed: list[Any], deleted: list[Any]) -> None:
         options = self._transaction.options

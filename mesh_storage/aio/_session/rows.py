@@ -116,6 +116,7 @@ class AsyncSessionRows:
         if rows and (model.documents or rows[0] != shown or [*map(type, rows[0])] != [*map(type, shown)]):
             (current,) = model.build(rows)
             self._copy_row(current, entity, is_refresh=True)
+        self._outdated.note_read([state])
         self._stored.note_deleted(state)
         mark_flushed(self._session, new=(), edited=[], deleted=[state])
 
