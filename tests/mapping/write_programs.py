@@ -36,7 +36,6 @@ CLOCKED = ("created", "updated")
 """The columns of the library's models that show the time of a write."""
 UNREPEATABLE_VERSIONS = ("xmin", "clock")
 GIVEN_KEYS = ("given integer", "text", "composite", "node", "mesh")
-REPOSITORY_WRITES = ("add", "add_many", "put", "put_many", "update", "delete")
 DIRECT_STEPS = {"add": 2, "add_many": 2, "put": 3, "put_many": 3, "update": 5, "delete": 3, "get": 2, "interfere": 2}
 BLOCK_STEPS = DIRECT_STEPS | {"edit": 6, "edit_all": 3, "list": 3, "commit": 3, "rollback": 1, "savepoint": 3}
 SESSION_STEPS = BLOCK_STEPS | {"session_add": 7, "session_delete": 4, "flush": 6, "begin_nested": 3, "read": 2}
@@ -155,7 +154,7 @@ class Program:
                 observation.error = error
                 observation.outcome = describe_error(error)
         self.arguments = outer
-        if observation.error is not None and name in REPOSITORY_WRITES:
+        if observation.error is not None and not isinstance(observation.error, Undo):
             self.maybe_expired |= held
         observation.maybe_expired = self.maybe_expired
         self.note_deletions()

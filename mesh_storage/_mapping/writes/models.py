@@ -40,8 +40,7 @@ class PlainModel:
         }
         self.generated_keys = {name for name in model.keys if _is_generated(model.columns[name])}
         self.required = self.columns.required.union(model.keys) - self.generated_keys
-        self.loaded_if_absent = {name for name, column in model.columns.items() if _is_loaded_eagerly(column, model)}
-        self.storing_none = self.columns.json_nulls | self.loaded_if_absent
+        self.storing_none = self.columns.json_nulls
         """The attributes for which an INSERT tells None from a missing value, as it does for JSON's null."""
         dataclass_defaults = list_dataclass_defaults(mapper)
         self.defaulted = [
@@ -137,6 +136,7 @@ def _find_obstacles(model: ModelInfo[Any], links: list[RelationshipProperty[Any]
         yield not any(version is column for column in model.columns.values())
         # Without a generator, the application may assign the versions itself.
         yield not mapper.version_id_generator and (version.server_default is None or version.onupdate is not None)
+    yield any(_is_loaded_eagerly(column, model) for column in model.columns.values())
     for column in model.table.c:
         yield not has_fast_type(column.type) and (column.default is not None or column.onupdate is not None)
         yield not _is_plain_default(column.onupdate)

@@ -142,7 +142,7 @@ class Insert(RowStatement):
         super().__init__(plain)
         model = self.model
         mapper = model.mapper
-        values = self._choose_values(plain, given)
+        values = self._choose_values(given)
         self.has_generated_key = not self.returned.keys().isdisjoint(model.keys)
         # Like a flush, join rows only if they use a default key or a SQL default, and each result can find its row.
         omitted = (column for name, column in model.columns.items() if name not in given)
@@ -155,7 +155,7 @@ class Insert(RowStatement):
                 self._return(column)
         self._compile_parts(values)
 
-    def _choose_values(self, plain: PlainModel, given: frozenset[str]) -> dict[Any, Any]:
+    def _choose_values(self, given: frozenset[str]) -> dict[Any, Any]:
         """Return the SQL for each column that the statement lists."""
         model = self.model
         mapper = model.mapper
@@ -174,9 +174,6 @@ class Insert(RowStatement):
                 values[column] = column.default.next_value()
                 self._return(column)
             elif column.server_default is not None or column.primary_key:
-                self._return(column)
-            elif self._attributes.get(column) in plain.loaded_if_absent:
-                values[column] = sa.null()
                 self._return(column)
         return values
 

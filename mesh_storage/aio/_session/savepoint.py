@@ -9,10 +9,11 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from mesh_storage._adapters.sqlalchemy import events_of
+from mesh_storage._postgres.transaction.error_mapping import failed_before
 from mesh_storage._postgres.transaction.states import OPEN
 from mesh_storage._util.callers import EDITING
 from mesh_storage.aio._concurrency.primitives import call_back, call_sqlalchemy, uninterrupted
-from mesh_storage.aio._postgres.deadline_connection import LOST
+from mesh_storage.aio._postgres.deadline_connection import ABORTED, LOST
 from mesh_storage.aio._postgres.transaction import AsyncTransaction
 from mesh_storage.aio._session.session import session_of
 from mesh_storage.errors import MeshStorageError
@@ -48,6 +49,7 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
             await transaction.in_session(session.nested_transactions.enter_savepoint)
         yield
         transaction.check_open()  # In a forked child, the savepoint belongs to the parent process.
+        _check_not_aborted(transaction)
         if transaction.session is not None:
             await transaction.in_session(transaction.session.nested_transactions.release_savepoint)
     except BaseException as error:
@@ -70,6 +72,12 @@ async def savepoint(transaction: AsyncTransaction, *, is_callers: bool = True) -
     transaction.objects.scopes.keep(scope)
     transaction.savepoints.leave(outer)
     await transaction.perform(_end, transaction, "release_savepoint", name, b"RELEASE " + name)
+
+
+def _check_not_aborted(transaction: AsyncTransaction) -> None:
+    """Raise if the block has caught the error of a statement, so that the savepoint is rolled back."""
+    if transaction.failure is not None and transaction.connection.pgconn.transaction_status == ABORTED:
+        raise failed_before(transaction.failure) from transaction.failure
 
 
 async def _create(transaction: AsyncTransaction, name: bytes) -> None:
