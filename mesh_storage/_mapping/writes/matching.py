@@ -79,7 +79,7 @@ class Put:
         return [self.stored[number] for number in self._changed]
 
     def plan_changes(self, locked: dict[int, Values]) -> list[Change] | None:
-        """Return the updates, given the differing rows as they are under a lock, or None if a flush has to go on."""
+        """Return the updates, given the differing rows as they are under a lock, or None if a flush has to finish."""
         model = self._plain.model
         if len(locked) < len(self._changed):
             return None

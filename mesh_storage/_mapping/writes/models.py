@@ -18,7 +18,7 @@ from mesh_storage._mapping.write_values import preparer_of, takes_context
 
 
 class PlainModel:
-    """What a flush does for the objects of one model. `is_supported` is false if it does more than we can repeat."""
+    """The columns and relationships that a flush writes for one model, if `is_supported` admits that model."""
 
     def __init__(self, model: ModelInfo[Any]) -> None:
         self.model = model

@@ -87,7 +87,9 @@ class Write(Batch):
             if name in self._compiled.matched_keys:
                 continue
             values = map(itemgetter(position), results)
-            for row, value in zip(self.rows, values if read is None else map(read, values), strict=True):
+            if read is not None:
+                values = map(read, values)
+            for row, value in zip(self.rows, values, strict=True):
                 row[name] = value
 
 

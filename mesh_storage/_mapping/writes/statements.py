@@ -208,7 +208,7 @@ class Insert(RowStatement):
         """Return the statement for several rows, whose parameter values follow each other."""
         single = self.statement.numbered
         names = single.values(_ParameterNames())
-        # The parts have psycopg's placeholders and escapes, which are those of the `%` operator.
+        # The parts have psycopg's placeholders and escapes, which the `%` operator understands too.
         rows = (
             self._row % {name: f"${number}" for number, name in enumerate(names, 1 + row * len(names))}
             for row in range(count)

@@ -105,7 +105,7 @@ class AsyncSessionRows:
             self._outdated.read_in_savepoint.difference_update(inserted)
 
     def note_replaced(self, former: Mapping[_State, dict[str, Any]]) -> None:
-        """Record the values that the rows of these objects had before a `put`. A rollback gives them back."""
+        """Record the values that the rows of these objects had before a `put`. A rollback restores them."""
         self._stored.note_former(former)
         self._outdated.columns.update(former)  # A trigger may have stored other values than the objects show.
 
