@@ -20,6 +20,8 @@ from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.table_sql import values_of
 from mesh_storage._mapping.writes.models import PlainModel
 from mesh_storage._mapping.writes.statements import (
+    MAX_INSERTED_ROWS,
+    MAX_INSERTED_VALUES,
     Insert,
     Parameter,
     RowStatement,
@@ -30,10 +32,6 @@ from mesh_storage._mapping.writes.statements import (
 )
 from mesh_storage._postgres.batches import Batch
 from mesh_storage._postgres.statement import Identity, Row
-
-_MAX_INSERTED_ROWS = 1000
-_MAX_INSERTED_VALUES = 32_700
-"""These are SQLAlchemy's limits for one INSERT, so a statement-level trigger fires as often as in a flush."""
 
 type Values = dict[str, Any]
 
@@ -178,7 +176,7 @@ def bind_inserts(plain: PlainModel, rows: list[Values]) -> list[InsertWrite]:
     for _, pairs in groupby(zip(zip(*flags, strict=True), rows, strict=True), itemgetter(0)):
         group = [*map(itemgetter(1), pairs)]
         compiled = compile_insert(plain, plain.list_inserted(group[0]), is_for_many=len(group) > 1)
-        size = min(_MAX_INSERTED_ROWS, _MAX_INSERTED_VALUES // (len(compiled.statement.numbered.formats) or 1))
+        size = min(MAX_INSERTED_ROWS, MAX_INSERTED_VALUES // (len(compiled.statement.numbered.formats) or 1))
         writes += [InsertWrite(compiled, group[start : start + size]) for start in range(0, len(group), size)]
     return writes
 

@@ -21,6 +21,9 @@ from mesh_storage._mapping.writes.models import PlainModel, is_fetched
 from mesh_storage._postgres import jsonb
 from mesh_storage._postgres.statement import MAX_PREPARED_ROWS, Numbered, Plan, Statement
 
+MAX_INSERTED_ROWS = 1000
+MAX_INSERTED_VALUES = 32_700
+"""These are SQLAlchemy's limits for one INSERT, so a statement-level trigger fires as often as in a flush."""
 _MAX_CACHED = 1000
 _JSON_CONTAINERS = {dict, list}
 
@@ -216,7 +219,7 @@ class Insert(RowStatement):
         sql = self._head % {} + ", ".join(rows) + self._tail % {}
         statement = copy(self.statement)
         statement.numbered = Numbered(sql.encode(), tuple, single.formats * count)
-        statement.is_reused = count <= MAX_PREPARED_ROWS
+        statement.is_reused = count <= MAX_PREPARED_ROWS or count == MAX_INSERTED_ROWS  # Other counts rarely recur.
         return statement
 
 

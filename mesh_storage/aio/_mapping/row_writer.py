@@ -219,13 +219,18 @@ class AsyncRowWriter[M]:
             raise
 
     async def _execute(self, writes: Sequence[Write], rows: Sequence[Values]) -> None:
-        await self._send_writes(writes, rows)
+        try:
+            await self._send_writes(writes, rows)
+        except MeshStorageError:  # A flush would have stopped at an earlier statement that has missed a row.
+            await self._check([write for write in writes if write.is_complete])
+            raise
         await self._check(writes)
 
     async def _roll_back_session(self) -> None:
         """Leave the session as a failed flush does, so that no edit before the rollback is taken for a new one."""
         transaction = self._transaction
-        if self._has_session() and (failure := transaction.failure) is not None and transaction.state is OPEN:
+        is_active = self._has_session() and transaction.state is OPEN and session_of(transaction).is_active
+        if is_active and (failure := transaction.failure) is not None:
             with suppress(*DRIVER_ERRORS):  # The server rolls back the transaction of a lost connection.
                 await call_sqlalchemy(abort_flush, session_of(transaction))
             transaction.fail(failure)
