@@ -196,7 +196,7 @@ def _normalize_keys(model: ModelInfo[Any], columns: Sequence[Iterable[Any]]) -> 
     """Combine the values of each key column into keys, in which a UUID is never text."""
     parts = (
         map(_parse_uuid, values) if isinstance(column.type, Uuid) else values
-        for column, values in zip(model.ties, columns, strict=True)
+        for column, values in zip(model.mapper.primary_key, columns, strict=True)
     )
     return zip(*parts, strict=True)
 

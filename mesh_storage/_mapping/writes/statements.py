@@ -183,7 +183,7 @@ class Insert(RowStatement):
     def _can_match_results(self) -> bool:
         model = self.model
         if not self.has_generated_key:
-            return all(map(_identifies_result, model.ties))
+            return all(map(_identifies_result, model.mapper.primary_key))
         key: Any = model.table.autoincrement_column
         if len(model.keys) > 1 or key is None or not isinstance(key.type, sa.Integer):
             return False
@@ -196,7 +196,7 @@ class Insert(RowStatement):
         quoting = dialect().identifier_preparer
         model = self.model
         if not values:
-            values = {model.ties[0]: sa.literal_column("DEFAULT")}
+            values = {model.mapper.primary_key[0]: sa.literal_column("DEFAULT")}
         names = ", ".join(map(quoting.format_column, values))
         returned = ", ".join(quoting.format_column(model.columns[name]) for name in self.returned)
         self._head = f"INSERT INTO {quoting.format_table(model.table)} ({names}) VALUES "
