@@ -8,6 +8,7 @@ reach other SQL, and no connection has to remember whether it has them.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, NamedTuple
@@ -97,6 +98,8 @@ IS_NEEDED_AND_ALLOWED = f"""
     AND has_function_privilege('public', 'set_config(text, text, boolean)', 'EXECUTE')
     AND has_table_privilege('public', 'pg_trigger', 'SELECT') AND has_table_privilege('public', 'pg_class', 'SELECT')
     AND has_table_privilege('public', 'pg_constraint', 'SELECT') AND has_table_privilege('public', 'pg_index', 'SELECT')
+    AND has_table_privilege('public', 'pg_attrdef', 'SELECT')
+    AND has_table_privilege('public', 'pg_attribute', 'SELECT')
 """.encode()
 """Selects whether the session lacks the settings, and every role can apply them and run `INSPECT`."""
 TRIGGER_FUNCTIONS = (
@@ -124,18 +127,22 @@ INSPECT = f"""
     )
     SELECT current_setting('citus.version', true) IS NOT NULL AND EXISTS (
         SELECT FROM pg_index WHERE indrelid = to_regclass('mesh_messages') AND indisprimary AND indnkeyatts > 1
-    ), string_agg(command || ' ' || (SELECT relname FROM pg_class WHERE oid = relation), ',') FROM firing
+    ), string_agg(command || ' ' || (SELECT relname FROM pg_class WHERE oid = relation), ','), (
+        SELECT json_agg(DISTINCT attname) FROM pg_attrdef JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum
+        WHERE attgenerated <> ''
+    ) FROM firing
 """.encode()  # noqa: S608 - no user input
-"""Selects whether the database is distributed, and the writes that fire application triggers."""
+"""Selects whether the database is distributed, the writes that fire application triggers, and the generated columns."""
 
 
 class IndexPlans:
     """Chooses the statements that get the settings in one database, from the result of `INSPECT`."""
 
-    def __init__(self, is_distributed: str, triggered: str) -> None:
+    def __init__(self, is_distributed: str, triggered: str, generated: str) -> None:
         self._is_distributed = is_distributed == "t"
         # An INSERT may update a conflicting row.
         self._triggered = {*triggered.split(","), *triggered.replace("UPDATE ", "INSERT INTO ").split(",")}
+        self.generated_columns = frozenset[str](json.loads(generated or "[]"))
 
     def has_update_trigger(self, table: str) -> bool:
         return f"UPDATE {table}" in self._triggered

@@ -33,6 +33,24 @@ class Triggered(Base):
     body = mapped_column(JSONB)
 
 
+class Generated(Base):
+    """The table generates `title` from the JSON value, which the model does not declare."""
+
+    __tablename__ = "generated"
+    id = mapped_column(sa.Integer, primary_key=True)
+    body = mapped_column(JSONB)
+    title = mapped_column(sa.Text, server_default=sa.FetchedValue())
+
+
+class Capped(Base):
+    """An AFTER trigger lowers `size` to 10."""
+
+    __tablename__ = "capped"
+    id = mapped_column(sa.Integer, primary_key=True)
+    size = mapped_column(sa.Integer)
+    doubled = mapped_column(sa.Integer, sa.Computed("size * 2", persisted=True))
+
+
 class Listened(Base):
     __tablename__ = "listened"
     id = mapped_column(sa.Integer, primary_key=True)
@@ -70,7 +88,11 @@ def url(mesh_storage_databases):
             uow.session.connection().exec_driver_sql("""
                 CREATE FUNCTION derive_name() RETURNS trigger LANGUAGE plpgsql
                 AS $$ BEGIN NEW.name = NEW.body->>'name'; RETURN NEW; END $$;
-                CREATE TRIGGER derive_name BEFORE UPDATE ON triggered FOR EACH ROW EXECUTE FUNCTION derive_name()
+                CREATE TRIGGER derive_name BEFORE UPDATE ON triggered FOR EACH ROW EXECUTE FUNCTION derive_name();
+                ALTER TABLE generated DROP title, ADD title text GENERATED ALWAYS AS (body->>'name') STORED;
+                CREATE FUNCTION cap() RETURNS trigger LANGUAGE plpgsql
+                AS $$ BEGIN UPDATE capped SET size = 10 WHERE id = NEW.id; RETURN NULL; END $$;
+                CREATE TRIGGER cap AFTER UPDATE ON capped FOR EACH ROW WHEN (NEW.size > 10) EXECUTE FUNCTION cap()
             """)
         yield fresh
 
@@ -129,14 +151,34 @@ def test_commit_stores_an_equal_value_of_another_type_after_repeated_scans(stora
     assert storage.repository(Doc).get(1).body["tags"][0] is True
 
 
-@pytest.mark.parametrize("model", [Triggered, Listened])
-def test_query_sees_a_column_that_is_derived_from_json(storage, model):
-    fill(storage, model, MANY)
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize("column", [Triggered.name, Listened.name, Generated.title], ids=str)
+def test_query_sees_a_column_that_is_derived_from_json(storage, column, in_session):
+    fill(storage, column.class_, MANY)
     with storage.begin() as uow:
-        rows = uow.repository(model)
+        rows = uow.repository(column.class_)
         held = rows.list()
         held[0].body["name"] = "derived"
-        assert rows.count(model.name == "derived") == 1
+        if in_session:
+            assert uow.session.scalar(sa.select(sa.func.count()).where(column == "derived")) == 1
+        else:
+            assert rows.count(column == "derived") == 1
+
+
+@pytest.mark.parametrize("call", ["commit", "update", "put"])
+def test_computed_column_shows_the_change_of_an_after_trigger(storage, call):
+    rows = storage.repository(Capped)
+    capped = rows.add(Capped(id=1, size=1))
+    if call == "commit":
+        with storage.begin() as uow:
+            capped = uow.repository(Capped).get(1)
+            capped.size = 50
+    elif call == "update":
+        capped.size = 50
+        capped = rows.update(capped)
+    else:
+        capped = rows.put(Capped(id=1, size=50))
+    assert capped.doubled == 20
 
 
 def test_second_object_for_another_form_of_a_key_shows_the_change(storage):

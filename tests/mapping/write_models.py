@@ -391,8 +391,7 @@ class ModelBuilder:
         self.table_args.append(sa.CheckConstraint(self.columns["n"] != VIOLATING))
         if "server fetched" in features:
             self.add("fetched", sa.Integer, server_default=sa.FetchedValue(), server_onupdate=sa.FetchedValue())
-        # The value that an UPDATE returns for a computed column cannot show the later change of an AFTER trigger.
-        if "computed" in features and "changing after trigger" not in features:
+        if "computed" in features:
             self.add("doubled", sa.Integer, sa.Computed(self.columns["n"] * 2, persisted=True))
             shape.filled_early.add("doubled")
         if "undeclared default" in features:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import cache
 from typing import Any
 
@@ -20,6 +20,14 @@ from mesh_storage._mapping.criteria_cache import cached
 from mesh_storage._mapping.mutation_tracking import is_mutable_type
 from mesh_storage._mapping.read_columns import ReadColumns, list_read_columns
 from mesh_storage._postgres.statement import IDENTITIES, Identity, Parameters, Statement
+
+type ListDerivedColumns = Callable[[frozenset[str]], frozenset[str] | None]
+"""Returns the columns that the server may compute in an UPDATE of some tables, or None if a trigger may set any."""
+
+
+@cache
+def list_columns_beside_key(mapper: Mapper[Any]) -> frozenset[str]:
+    return frozenset(column.name for table in mapper.tables for column in table.c if not column.primary_key)
 
 
 @cache

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator, Sequence
+from collections.abc import Collection, Container, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import date, datetime
 from decimal import Decimal
@@ -33,7 +33,9 @@ from mesh_storage._mapping.session.document_scan import DocumentScan
 from mesh_storage._mapping.session.reloading import list_current_columns, note_refresh, reload_columns
 from mesh_storage._mapping.session.shared_values import SharedValues
 from mesh_storage._mapping.session.statement_scope import (
+    ListDerivedColumns,
     is_concerned,
+    list_columns_beside_key,
     list_identities,
     list_table_names,
     list_volatile_columns,
@@ -94,8 +96,6 @@ class SessionTracker:
         self._sharing = SharedValues()
         self._compares_all = True
         self._next_query: ORMExecuteState | None = None
-        self._volatile_columns: set[str] = set()
-        """The names of the columns that may change when an in-place JSON change is flushed."""
         self._has_inexact_keys = False
         """Whether a query may build a second object for the row of a tracked one, because its key has another form."""
 
@@ -154,9 +154,7 @@ class SessionTracker:
     def _add_model(self, mapper: Mapper[Any]) -> tuple[str, ...]:
         self.mappers.add(mapper)
         names = self._names[mapper.class_] = _follow_mutable_attributes(mapper)
-        if names:
-            self._volatile_columns |= list_volatile_columns(mapper)
-        else:
+        if not names:
             self.plain_mappers.add(mapper)
         return names
 
@@ -245,12 +243,9 @@ class SessionTracker:
                     yield entity, name
 
     def changed_ahead_of(
-        self, statement: Statement, parameters: Parameters, has_triggers: Callable[[Statement], bool]
+        self, statement: Statement, parameters: Parameters, list_derived: ListDerivedColumns
     ) -> list[tuple[object, str]]:
-        """Return the in-place JSON changes of objects whose rows a repository statement may read or write.
-
-        `has_triggers` tells whether an UPDATE of the statement's tables may fire a trigger, which can set any column.
-        """
+        """Return the in-place JSON changes of objects whose rows a repository statement may read or write."""
         if len(self._reporting) == len(self._kept):
             return []
         if (identities := list_identities(parameters)) is not None:
@@ -259,37 +254,52 @@ class SessionTracker:
         if not mappers:
             return []
         is_large = len(self._kept) > _MAX_ALWAYS_COMPARED
-        if is_large and not self._may_depend_on_documents(statement, mappers) and not has_triggers(statement):
+        if is_large and not self._may_depend_on_documents(statement, mappers, list_derived):
             return []
         classes = self._identity_classes(statement)
         changes = self.find_silent_changes(frozenset(mapper.class_ for mapper in mappers))
         return [(entity, name) for entity, name in changes if is_concerned(entity, classes, statement, parameters)]
 
-    def _may_depend_on_documents(self, statement: Statement, mappers: list[Mapper[Any]]) -> bool:
+    def _may_depend_on_documents(
+        self, statement: Statement, mappers: list[Mapper[Any]], list_derived: ListDerivedColumns
+    ) -> bool:
         # A query for another class of the same table builds a second object, which must show the changes too.
         builds_others = self._has_inexact_keys or any(mapper is not statement.loaded_mapper for mapper in mappers)
-        if builds_others or self._may_derive_columns(mappers):
+        if builds_others or statement.compared_columns is None:
             return True
-        return statement.compared_columns is None or not statement.compared_columns.isdisjoint(self._volatile_columns)
+        return not statement.compared_columns.isdisjoint(self._list_affected_columns(mappers, list_derived))
 
-    def _may_derive_columns(self, mappers: list[Mapper[Any]]) -> bool:
+    def _list_affected_columns(self, mappers: Iterable[Mapper[Any]], list_derived: ListDerivedColumns) -> set[str]:
+        """Return the names of the columns that may change when an in-place change of these models is flushed."""
+        affected: set[str] = set()
+        for mapper in mappers:
+            derived = None if self._has_update_listeners(mapper) else list_derived(list_table_names(mapper))
+            if derived is None:
+                derived = list_columns_beside_key(mapper)
+            affected |= derived | list_volatile_columns(mapper)
+        return affected
+
+    def _has_update_listeners(self, mapper: Mapper[Any]) -> bool:
         """Return whether a listener may change any column when it sees the flush of a JSON value."""
         flush = events_of(self._session)
         # The library has one listener for `after_flush` itself.
         if flush.before_flush or flush.after_flush_postexec or len(flush.after_flush) > 1:
             return True
-        return any(events.before_update or events.after_update for events in map(events_of, mappers))
+        events = events_of(mapper)
+        return bool(events.before_update or events.after_update)
 
     def expect_query(self, query: ORMExecuteState) -> None:
         """Record the ORM statement that is about to be executed, and will trigger the next autoflush."""
         self._next_query = query
 
-    def wrap_autoflush(self) -> AbstractContextManager[None]:
+    def wrap_autoflush(self, list_derived: ListDerivedColumns) -> AbstractContextManager[None]:
         """Check JSON values for in-place changes only if the next query may depend on them."""
         query, self._next_query = self._next_query, None
         if not self.has_documents:
             return _NO_OP
-        return self.flushing_only(self.changed_ahead_of_query(query) if query and self._session.autoflush else ())
+        if query is None or not self._session.autoflush:
+            return self.flushing_only(())
+        return self.flushing_only(self.changed_ahead_of_query(query, list_derived))
 
     def flushing_only(self, changed_json: Iterable[tuple[object, str]]) -> AbstractContextManager[None]:
         """During this block, flush only the given in-place JSON changes instead of checking every object."""
@@ -314,12 +324,15 @@ class SessionTracker:
         if self._compares_all:
             flag_all(self.find_silent_changes())
 
-    def changed_ahead_of_query(self, query: ORMExecuteState) -> list[tuple[object, str]]:
+    def changed_ahead_of_query(
+        self, query: ORMExecuteState, list_derived: ListDerivedColumns
+    ) -> list[tuple[object, str]]:
         """Return the in-place JSON changes that a session query may depend on.
 
         Checking all objects before every query would make a loop of single-row reads take quadratic time.
         """
-        return self.find_silent_changes() if may_read(query, self._volatile_columns) else []
+        affected = self._list_affected_columns(self.mappers - self.plain_mappers, list_derived)
+        return self.find_silent_changes() if may_read(query, affected) else []
 
     def written(self, statement: Statement, parameters: Parameters, rows: Sequence[Row]) -> list[Any]:
         """Return the session's objects whose rows a repository statement may have written.

@@ -18,6 +18,7 @@ from mesh_storage._adapters.sqlalchemy.flush import get_deleted, get_flush_order
 from mesh_storage._adapters.sqlalchemy.object_state import RelationshipChange, is_query
 from mesh_storage._mapping.column_codecs import is_sql
 from mesh_storage._mapping.model_info import ModelInfo, model_of
+from mesh_storage._mapping.session.statement_scope import ListDerivedColumns
 from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
 from mesh_storage._mapping.writes.rows import Change, DeleteWrite, UpdateWrite, Write, bind_inserts, bind_updates
 
@@ -83,7 +84,7 @@ class FlushPlan:
                 set_attribute(child.obj(), name, parent.dict.get(parent_name))
             if changes.updates:
                 updates = bind_updates(changes.plain, changes.updates)
-                self._expiring += [write for write in updates if write.expired]
+                self._expiring += [write for write in updates if write.expired or write.returned_early]
                 writes += updates
             if changes.new:
                 writes += bind_inserts(changes.plain, [state.dict for state in changes.new])
@@ -94,14 +95,19 @@ class FlushPlan:
         if writes:
             yield writes
 
-    def finish(self) -> None:
+    def finish(self, list_derived: ListDerivedColumns) -> None:
         """Tell the session that its objects are written."""
         mark_flushed(self._session, new=self._new, edited=self._edited, deleted=self._deleted)
-        if self._expiring:
-            entities = {id(state.dict): state.obj() for state in self._edited}
-            for write in self._expiring:
+        entities: dict[int, object] = {}
+        for write in self._expiring:
+            expired = write.expired
+            # An AFTER trigger may have changed the row since the UPDATE returned its values.
+            if write.returned_early and list_derived(write.statement.tables) is None:
+                expired = [*expired, *write.returned_early]
+            if expired:
+                entities = entities or {id(state.dict): state.obj() for state in self._edited}
                 for row in write.rows:
-                    self._session.expire(entities[id(row)], write.expired)
+                    self._session.expire(entities[id(row)], expired)
 
     def _admit(self, state: _State) -> _ModelChanges:
         """Return the changes of an object's model, unless the model or the object needs SQLAlchemy's flush."""

@@ -51,6 +51,8 @@ class PlainModel:
         """The attributes that an INSERT sends only if they have a value."""
         self._always_inserted = frozenset(model.columns).difference(self.defaulted)
         self.has_fetched_columns = any(is_fetched(column, model) for column in model.columns.values())
+        self.returned_early = frozenset(name for name in model.columns if _is_returned_early(name, model))
+        """The attributes that an UPDATE returns, although a flush would expire them. That saves a query."""
         self._children = {name for name, link in self.links.items() if link.direction is not MANYTOONE}
         self._follows_deletions = any(map(_follows_deletion, self.links.values()))
 
@@ -109,6 +111,13 @@ def is_fetched(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:
         column.computed is not None or column is mapper.version_id_col or mapper.base_mapper.eager_defaults is True
     )
     return column.server_onupdate is not None and column.onupdate is None and not is_returned
+
+
+def _is_returned_early(name: str, model: ModelInfo[Any]) -> bool:
+    column = model.columns[name]
+    if column is model.mapper.version_id_col or model.mapper.base_mapper.eager_defaults is True:
+        return False
+    return column.computed is not None or getattr(column.onupdate, "is_clause_element", False)
 
 
 def _is_loaded_eagerly(column: sa.Column[Any], model: ModelInfo[Any]) -> bool:

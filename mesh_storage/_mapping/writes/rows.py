@@ -133,6 +133,7 @@ class UpdateWrite(Write):
     def __init__(self, compiled: Update, changes: list[Change]) -> None:
         super().__init__(compiled, [change.values for change in changes], [change.key for change in changes])
         self.expired = compiled.expired
+        self.returned_early = compiled.returned_early
 
     def check(self) -> None:
         if self.row_count != len(self.rows):

@@ -249,6 +249,7 @@ class Update(RowStatement):
         mapper = self.model.mapper
         self.expired: list[str] = []
         """The attributes that have to be read again after the UPDATE."""
+        self.returned_early = plain.returned_early.difference(changed)
         values: dict[Any, Any] = {}
         for column in self.model.table.c:
             if column is mapper.version_id_col and mapper.version_id_generator:

@@ -17,6 +17,7 @@ from mesh_storage._adapters.sqlalchemy.flush import abort_flush
 from mesh_storage._mapping.allowlist import READS
 from mesh_storage._mapping.model_info import ModelInfo
 from mesh_storage._mapping.mutation_tracking import changed_since_read
+from mesh_storage._mapping.session.statement_scope import list_table_names
 from mesh_storage._mapping.write_values import Names, preparer_of, record_omitted
 from mesh_storage._mapping.writes import detached_updates, matching, new_objects
 from mesh_storage._mapping.writes.models import PlainModel, find_plain_model
@@ -101,7 +102,7 @@ class AsyncRowWriter[M]:
         stored = await self._search(by, keys, given, locks=False)
         if stored is None or self._holds_any(stored.values()):
             return None
-        if stored and await self._has_other_rows(by, given, stored):
+        if stored and (await self._may_return_stale_values() or await self._has_other_rows(by, given, stored)):
             return None
         put = matching.Put(self._plain, states, given, stored, order)
         if (inserts := self._bind_inserts(put.list_new_rows())) is None or not put.has_valid_json():
@@ -142,6 +143,8 @@ class AsyncRowWriter[M]:
         if self._plain.columns.version is None and not changed.issuperset(detached_updates.list_differing(state, row)):
             return None  # Another client has changed the row, so the object has to be read again.
         if changed:
+            if await self._may_return_stale_values():
+                return None
             writes = self._bind(partial(bind_updates, self._plain, [Change(key, state.dict, changed)]), [state.dict])
             await self._execute(writes, [state.dict])
             self._fill(writes)
@@ -185,6 +188,14 @@ class AsyncRowWriter[M]:
             return False
         self._preparer.unset_omitted(entities)
         return new_objects.are_valid(self._plain, rows)
+
+    async def _may_return_stale_values(self) -> bool:
+        """Return whether an AFTER trigger may change a row after its UPDATE has returned a computed column."""
+        if not self._plain.returned_early:
+            return False
+        transaction = self._transaction
+        tables = list_table_names(self._model.mapper)
+        return await transaction.perform(transaction.connection.list_derived_columns, tables) is None
 
     def _bind_inserts(self, rows: list[Values]) -> Sequence[Write] | None:
         try:

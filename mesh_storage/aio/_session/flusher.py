@@ -72,14 +72,15 @@ class AsyncFlusher:
     def flush_ahead_of(self, statement: Statement, parameters: Parameters) -> None:
         """Autoflush pending changes before a repository statement, as SQLAlchemy does before a query."""
         if self._session.autoflush and not self._transaction.options.read_only:
-            changed_json = self._tracker.changed_ahead_of(statement, parameters, self._has_triggers)
+            changed_json = self._tracker.changed_ahead_of(statement, parameters, self.list_derived_columns)
             if changed_json or self.has_pending_changes():
                 with self._tracker.flushing_only(changed_json):
                     self._session.flush()
 
-    def _has_triggers(self, statement: Statement) -> bool:
+    def list_derived_columns(self, tables: frozenset[str]) -> frozenset[str] | None:
+        """Return the columns that the server may compute in an UPDATE of these tables, or None if it may set any."""
         transaction = self._transaction
-        return call_back(transaction.perform(transaction.connection.may_have_update_triggers, statement.tables))
+        return call_back(transaction.perform(transaction.connection.list_derived_columns, tables))
 
     def flush_with(self, entities: Iterable[Any]) -> None:
         """Flush, but look for in-place JSON changes only in these objects and in those that have other changes."""
@@ -154,7 +155,7 @@ class AsyncFlusher:
             while writes := _bind_next(stages):
                 call_back(self._send(writes))  # type: ignore[func-returns-value, unused-ignore]
             self._flushed = [*filter(self._tracker.has_new_values, self._flushed)]
-            plan.finish()
+            plan.finish(self.list_derived_columns)
         except BaseException:
             abort_flush(session)
             raise

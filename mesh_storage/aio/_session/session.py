@@ -216,7 +216,7 @@ class AsyncJoinedSession(HookedSession, ClosingSession):
         return True
 
     def _wrap_autoflush(self) -> AbstractContextManager[None]:
-        return self.json_tracker.wrap_autoflush()
+        return self.json_tracker.wrap_autoflush(self.flusher.list_derived_columns)
 
     def _flush_plain_rows(self) -> bool:
         return self.flusher.flush_plain_rows()
