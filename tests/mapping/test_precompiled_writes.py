@@ -11,7 +11,7 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.ext.mutable import MutableList
 from sqlalchemy.orm import DeclarativeBase, mapped_column, object_session, relationship
 
-from mesh_storage import AlreadyExistsError, MeshStorage, MeshStorageError
+from mesh_storage import AlreadyExistsError, Mesh, MeshStorage, MeshStorageError
 
 MANY = 100
 """A block that holds this many objects decides for each query whether to compare them."""
@@ -179,6 +179,18 @@ def test_computed_column_shows_the_change_of_an_after_trigger(storage, call):
     else:
         capped = rows.put(Capped(id=1, size=50))
     assert capped.doubled == 20
+
+
+def test_rollback_restores_a_mesh_whose_key_was_put_and_deleted_again(storage):
+    stored = storage.meshes.add(Mesh(name="replaced", description="stored"))
+    with storage.unit_of_work() as uow:
+        original = uow.meshes.get(stored.id)
+        original.description = "rolled back"
+        uow.meshes.delete(uow.meshes.update(original))
+        replacement = uow.meshes.put(Mesh(id=stored.id, name="replacement"))
+        uow.meshes.delete(replacement)
+    assert sa.inspect(original).detached
+    assert original.description == "stored"
 
 
 def test_second_object_for_another_form_of_a_key_shows_the_change(storage):

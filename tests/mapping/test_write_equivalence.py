@@ -6,8 +6,9 @@ then without them. These are the accepted differences:
 1. A failed or repeated statement may leave other gaps in a sequence.
 2. The messages of SQLAlchemy's own errors have other words.
 3. A statement-level DELETE trigger fires once more if the row of a held object is gone or has another version.
-4. After a failed write, an attribute may still be readable where the flush would have expired it.
-5. A column with a SQL `onupdate` or `Computed` gets its value at once, instead of being expired.
+4. After a failed write or block, an attribute may still be readable where the flush would have expired it. An object
+   that is new again may have another version, and the foreign key of its parent.
+5. A column with a SQL `onupdate` or `Computed` gets its value at once, unless the table has an update trigger.
 6. `add` of a key that the session holds raises `AlreadyExistsError` without SQLAlchemy's warning before it.
 
 The programs also avoid or ignore what varies between two flushes: the order of the writes if a model refers to itself,

@@ -52,6 +52,14 @@ def turning_path_off():
 
 
 @contextmanager
+def ordering_object_sets():
+    """Make the order of SQLAlchemy's sets of objects repeatable. It would otherwise depend on their addresses."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(orm.InstanceState, "__hash__", lambda _: 0)
+        yield
+
+
+@contextmanager
 def counting_pipelines():
     """Yield a list that gets an item whenever the precompiled writes send their statements."""
     calls = []
@@ -94,7 +102,7 @@ class Observation:
     rows: Any = None
     error: Exception | None = None
     maybe_expired: frozenset[int] = frozenset()
-    """The positions of the objects that a block held when a repository's write failed."""
+    """The positions of the objects that a block held when it, or one of its writes, failed."""
 
 
 class Program:
@@ -146,6 +154,7 @@ class Program:
         self.skip_gaps()
         observation = Observation(f"{'  ' * (self.depth + (self.uow is not None))}{name}")
         held = {position for position, entity in enumerate(self.objects) if sa.inspect(entity).persistent}
+        known_count = len(self.objects)
         outer, self.arguments = self.arguments, observation.arguments
         with warnings.catch_warnings(record=True, action="always", category=sa.exc.SAWarning) as caught:
             try:
@@ -156,6 +165,8 @@ class Program:
         self.arguments = outer
         if observation.error is not None and not isinstance(observation.error, Undo):
             self.maybe_expired |= held
+        if observation.error is not None and name == "block":
+            self.maybe_expired |= {*range(known_count, len(self.objects))}
         observation.maybe_expired = self.maybe_expired
         self.note_deletions()
         observation.warnings = sorted({warning.category.__name__ for warning in caught})
@@ -222,6 +233,10 @@ class Program:
             values = {name: value for name, value in values.items() if name not in ("parent", "mesh")}
         for name in values.keys() & CLOCKED:
             values[name] = type(vars(entity)[name]).__name__
+        if isinstance(labels := vars(entity).get("mesh_labels"), dict):  # jsonb does not keep the order of keys.
+            values["mesh_labels"] = self.describe(dict(sorted(labels.items())))
+        if state.transient:  # A failed flush leaves the values that it has generated so far, and a retry replaces them.
+            values.pop("version", None)
         if self.shapes[type(entity)].version in UNREPEATABLE_VERSIONS:
             for name in values.keys() & {state.mapper.get_property_by_column(state.mapper.version_id_col).key}:
                 values[name] = self.rank_version(vars(entity)[name])
@@ -625,7 +640,8 @@ def find_differences(world, precompiled, flushed):
     for position, (one, other) in enumerate(zip(precompiled.objects, flushed.objects, strict=False)):
         for name in sorted(one.keys() | other.keys()):
             may_expire = position in flushed.maybe_expired or name in filled_early[one["(model)"]]
-            is_accepted = may_expire and name not in other
+            is_linked_early = name.startswith("parent_") and "transient" in one["(status)"]
+            is_accepted = (may_expire or is_linked_early) and name not in other
             if not is_accepted and one.get(name) != other.get(name):
                 yield f"#{position}.{name}: {one.get(name, 'unloaded')} != {other.get(name, 'unloaded')}"
     for table, rows in (precompiled.rows or {}).items():
@@ -635,9 +651,9 @@ def find_differences(world, precompiled, flushed):
 
 def compare_runs(seed, world, storage, admin):
     """Assert that a program sees the same with and without the precompiled writes, and count what it has done."""
-    with counting_pipelines() as calls:
+    with ordering_object_sets(), counting_pipelines() as calls:
         precompiled = Program(seed, world, storage, admin).run()
-    with turning_path_off(), counting_pipelines() as unexpected:
+    with ordering_object_sets(), turning_path_off(), counting_pipelines() as unexpected:
         flushed = Program(seed, world, storage, admin).run()
     assert unexpected == []
     report = [f"Seed {seed}", *map(repr, world.shapes)]

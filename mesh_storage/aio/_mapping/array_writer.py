@@ -12,6 +12,7 @@ from typing import Any
 from sqlalchemy.orm import InstanceState
 from sqlalchemy.orm.attributes import instance_dict, instance_state
 
+from mesh_storage._adapters.sqlalchemy.flush import mark_inserted
 from mesh_storage._mapping.criteria_cache import Bound
 from mesh_storage._mapping.detached_objects import ARGUMENT
 from mesh_storage._mapping.model_info import ModelInfo
@@ -130,7 +131,10 @@ class AsyncArrayWriter[M]:
             if number not in found:
                 objects.scopes.note_joining(instance_state(copied), is_inserted=True)
         with session.outdated.keeping_versions(stale):
-            return session.session_rows.join_loaded(self._model, copies, is_refresh=True)
+            joined = session.session_rows.join_loaded(self._model, copies, is_refresh=True)
+        # Otherwise, a rollback would revive an inserted object that the block has deleted again.
+        mark_inserted(session, [instance_state(copied) for number, copied in enumerate(copies) if number not in found])
+        return joined
 
     async def _write(self, statements: list[Bound]) -> dict[str, Row]:
         """Execute the statements, and return their rows by id."""
